@@ -6,6 +6,10 @@ A node gets a timestamp of its own when it leaves a list.
 
 A list counts for a fixed time, and has only nodes whose leases last longer than that. So a node is absent before its
 lease expires. Asking the leader would not achieve that: a new one does not know when the leases end.
+
+Two replicas that cannot reach each other may both reach the leader, so one can renew a node's lease while the other
+plans its work. A replica that gets no list from another one therefore asks the remaining replicas to relay their
+copies. A copy carries its age, so that relaying never extends the time for which a list counts.
 """
 
 from __future__ import annotations
@@ -14,10 +18,11 @@ import asyncio
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from itertools import filterfalse
-from math import inf
+from math import ceil, inf
+from typing import Annotated
 
 import msgspec
-from msgspec import Struct
+from msgspec import Meta, Struct
 
 from cluster.constant_functions import always_zero
 from cluster.errors import SkerryError
@@ -26,6 +31,8 @@ from scheduler.replication.proposals import Peers, decode_rpc
 
 PRESENCE_RPC = "presence"
 """Both the request and the response are the sender's connected nodes, as a MessagePack array."""
+RELAY_RPC = "relay-presence"
+"""The request is an array of replica IDs. The response maps those whose lists are known to a `RelayedList`."""
 POLL_S = 2.0
 POLL_TIMEOUT_S = 0.5
 ABSENT_S = 6.0
@@ -41,7 +48,16 @@ POLL_GAP_S = 0.2
 POLL_GAP_S_PER_NODE = 0.0002
 """A poll visits every node. In a large cluster, frequent polls would take the CPU from the nodes that reconnect."""
 
+
+class RelayedList(Struct, frozen=True, array_like=True):
+    """A replica's encoded list, and how long ago the relaying replica's copy began to count."""
+
+    encoded: bytes
+    age_ms: Annotated[int, Meta(ge=0)]
+
+
 _decoder = msgspec.msgpack.Decoder(tuple[str, ...])
+_relayed_decoder = msgspec.msgpack.Decoder(dict[str, RelayedList])
 
 
 class _SessionList(Struct, frozen=True):
@@ -58,6 +74,7 @@ class NodePresence:
     Args:
         node: This replica's ID.
         peers: The transport to the other replicas.
+        others: Returns the IDs of the other replicas.
         linked: Returns the IDs of the connected peers.
         connected: Returns the nodes that have a session with this replica, and `lease_left_s_min` of their lease.
         registered: Returns the IDs of the registered nodes.
@@ -73,6 +90,7 @@ class NodePresence:
         *,
         node: str,
         peers: Peers,
+        others: Callable[[], Sequence[str]],
         linked: Callable[[], Sequence[str]],
         connected: Callable[[], Iterable[str]],
         registered: Callable[[], Collection[str]],
@@ -98,6 +116,7 @@ class NodePresence:
         self._woken = Wakeup()
         self._node = node
         self._peers = peers
+        self._others = others
         self._linked = linked
         self._connected = connected
         self._registered = registered
@@ -125,35 +144,65 @@ class NodePresence:
     async def run(self) -> None:
         """Poll until cancelled."""
         while True:
+            started_s = self._now_s()
             await self.poll()
+            # A poll that waits for a broken link must not delay the next: a relayed list has to last for two intervals.
+            polled_s = self._now_s() - started_s
             gap_s = min(max(POLL_GAP_S, self._node_count * POLL_GAP_S_PER_NODE), POLL_S)
             await asyncio.sleep(gap_s * self._scale)
-            await self._woken.wait((POLL_S - gap_s) * self._scale)
+            await self._woken.wait(max(0.0, (POLL_S - gap_s) * self._scale - polled_s))
 
     async def serve(self, sender: str, body: bytes) -> bytes:
         """Handle a `PRESENCE_RPC` request. Raises BadRpc."""
-        self._record(sender, body)
+        self._record(sender, body, self._now_s())
         return self._own_list()
+
+    async def serve_relay(self, sender: str, body: bytes) -> bytes:
+        """Handle a `RELAY_RPC` request. Raises BadRpc."""
+        wanted, now_s = decode_rpc(_decoder.decode, body), self._now_s()
+        copies = {
+            replica: RelayedList(listed.encoded, ceil((now_s - listed.reported_s) * 1000))
+            for replica, listed in self._lists.items()
+            if replica in wanted
+        }
+        return msgspec.msgpack.encode(copies)
 
     async def poll(self) -> None:
         """Query the replicas that have not reported recently, and update `absent`."""
         own, now_s = self._own_list(), self._now_s()
-        self._record(self._node, own)
+        self._record(self._node, own, now_s)
         recent_s = 0.0 if self._has_news else POLL_S * self._scale / 2
         self._has_news = False
         recent = [replica for replica, listed in self._lists.items() if now_s - listed.reported_s < recent_s]
         await asyncio.gather(*(self._exchange(peer, own) for peer in self._linked() if peer not in recent))
+        heard = [replica for replica, listed in self._lists.items() if replica in recent or listed.reported_s >= now_s]
+        if missing := [replica for replica in self._others() if replica not in heard]:
+            await asyncio.gather(*(self._fetch_relayed(peer, missing) for peer in self._linked() if peer in heard))
         self._refresh()
 
     def _own_list(self) -> bytes:
         return msgspec.msgpack.encode(tuple(self._connected()))
 
     async def _exchange(self, peer: str, own: bytes) -> None:
-        timeout_s = POLL_TIMEOUT_S + self._slack_s()
-        with suppress(SkerryError):  # its previous list expires
-            self._record(peer, await self._peers.request(peer, PRESENCE_RPC, own, timeout_s=timeout_s))
+        with suppress(SkerryError):  # its list is then missing
+            encoded = await self._request(peer, PRESENCE_RPC, own)
+            self._record(peer, encoded, self._now_s())
 
-    def _record(self, replica: str, encoded: bytes) -> None:
+    async def _fetch_relayed(self, peer: str, missing: Sequence[str]) -> None:
+        # Ages count back from the request. From the response, a list would gain the delay of every hop.
+        asked_s = self._now_s()
+        with suppress(SkerryError):  # the previous lists expire
+            response = await self._request(peer, RELAY_RPC, msgspec.msgpack.encode(missing))
+            for replica, copy in decode_rpc(_relayed_decoder.decode, response).items():
+                reported_s = asked_s - copy.age_ms / 1000
+                is_newer = replica not in self._lists or reported_s > self._lists[replica].reported_s
+                if replica in missing and is_newer:
+                    self._record(replica, copy.encoded, reported_s)
+
+    async def _request(self, peer: str, method: str, body: bytes) -> bytes:
+        return await self._peers.request(peer, method, body, timeout_s=POLL_TIMEOUT_S + self._slack_s())
+
+    def _record(self, replica: str, encoded: bytes, reported_s: float) -> None:
         previous = self._lists.get(replica)
         if previous is not None and previous.encoded == encoded:
             nodes = previous.nodes
@@ -161,11 +210,11 @@ class NodePresence:
             nodes = decode_rpc(_decoder.decode, encoded)
             if previous is not None:
                 self._retire(previous)
-        self._lists[replica] = _SessionList(encoded, nodes, self._now_s())
+        self._lists[replica] = _SessionList(encoded, nodes, reported_s)
         if self._absent and (returned := self._absent_set.intersection(nodes)):
-            self._note_returned(returned)
+            self._note_returned(returned, reported_s)
 
-    def _note_returned(self, returned: frozenset[str]) -> None:
+    def _note_returned(self, returned: frozenset[str], reported_s: float) -> None:
         """Remove nodes from `absent` without examining all others. While thousands reconnect, every list has some."""
         if len(self._absent) == self._node_count:  # the first return after an outage makes all others awaited
             self._refresh()
@@ -173,7 +222,7 @@ class NodePresence:
         self._absent = tuple(filterfalse(returned.__contains__, self._absent))
         self.awaited = tuple(filterfalse(returned.__contains__, self.awaited))
         self._absent_set -= returned
-        self._valid_until_s = min(self._valid_until_s, self._now_s() + self._window_s())
+        self._valid_until_s = min(self._valid_until_s, reported_s + self._window_s())
         self._on_change()
 
     def _window_s(self) -> float:

@@ -32,7 +32,7 @@ from scheduler.model import agent_protocol, commands
 from scheduler.model.node_metrics import JobMetrics
 from scheduler.model.responses.members import MemberList
 from scheduler.provisional import fork, journal
-from scheduler.replication import health, members, proposals, reverts
+from scheduler.replication import health, members, presence, proposals, reverts
 from scheduler.sessions import relay
 from scheduler.state import results, snapshot
 from scheduler.state.pages import Objects, Value
@@ -63,7 +63,7 @@ ROOTS: dict[str, tuple[Any, ...]] = {
     "calls": (
         proposals.ProposeRequest, proposals.LeaderResponse, health.StatusRequest, health.ReplicaStatus,
         renewals.RenewRequest, renewals.RenewResponse, reverts.PositionCheck,
-        members.MembersRequest, MemberList, relay.PeerRequest, relay.PeerResponse,
+        members.MembersRequest, MemberList, relay.PeerRequest, relay.PeerResponse, presence.RelayedList,
     ),
     "agents": (agent_protocol.Frame, JobMetrics),
     "sandboxers": (SandboxerHello, WorkloadRecord, Usage),

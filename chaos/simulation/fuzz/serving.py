@@ -114,6 +114,8 @@ class ServingPhase:
             holders = [group.create_task(self._hold(name, step)) for name, step in lasting.items()]
             await asyncio.sleep(POLL_S)
             report(PROGRESS, await self._use_up_buffers(healthy, [step.fault for step in steps.values()]))
+            if any(step.fault == "cut" for step in steps.values()):
+                await asyncio.sleep(self._bounds.lease_s)  # until then, sessions from before the cut may still count
             report(PROGRESS, await self._check_progress(healthy, node_of))
             await asyncio.sleep(self._bounds.status_s)
             report(TRUE_STATUS, await self._check_shown_processes())

@@ -29,6 +29,16 @@ def every_linked_peer(self: ReplicationLayer) -> list[str]:
 
 
 @mutation(
+    "sessions-not-relayed",
+    replaces="scheduler.replication.presence:NodePresence._fetch_relayed",
+    checker="progress",
+    lesson="a job's owner may be cut off from a node's replica, although both reach the leader",
+)
+async def fetch_nothing(self: object, peer: str, missing: Sequence[str]) -> None:
+    """Know only the sessions of the replicas that answer directly."""
+
+
+@mutation(
     "ready-without-progress",
     replaces="scheduler.api.endpoints.status:not_ready_reason",
     checker="true-status",

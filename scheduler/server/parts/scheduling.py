@@ -16,7 +16,7 @@ from scheduler.controllers.reservation import ReservationController
 from scheduler.controllers.shards import ShardController
 from scheduler.controllers.worker import SchedulingService
 from scheduler.leases.renewals import Grant, Renewal
-from scheduler.replication.presence import PRESENCE_RPC, NodePresence
+from scheduler.replication.presence import PRESENCE_RPC, RELAY_RPC, NodePresence
 from scheduler.server.parts.context import ReplicaContext
 from scheduler.server.parts.leases import Leases
 from scheduler.server.parts.replication import ReplicationLayer
@@ -43,6 +43,7 @@ class Scheduling:
         self._presence: NodePresence = NodePresence(
             node=context.node,
             peers=replication.links,
+            others=replication.replicas.others,
             linked=replication.links.linked_peers,
             connected=lambda: self._with_lasting_lease(connected()),
             registered=lambda: context.state.store.nodes.slot_of,
@@ -54,6 +55,7 @@ class Scheduling:
         )
         leases.node_renewals.on_answered.append(self._note_leases)
         replication.replicas.add_handler(PRESENCE_RPC, self._presence.serve, is_frequent=True)
+        replication.replicas.add_handler(RELAY_RPC, self._presence.serve_relay, is_frequent=True)
         self.worker: SchedulingService = SchedulingService(
             node=context.node,
             consensus=replication.driver,

@@ -182,6 +182,20 @@ def test_nodes_can_get_work_although_the_links_of_the_leader_became_slow(
             assert bench.replicas["n2"].scheduling._presence.absent == ()
 
 
+@pytest.mark.parametrize("lease_ms", [3500, 10_000])
+@pytest.mark.parametrize("links", [[("n2", "n3")], [("n3", "n2")], [("n2", "n3"), ("n3", "n2")]], ids=str)
+def test_no_node_is_absent_while_the_followers_are_cut_off_from_each_other(
+    monkeypatch: pytest.MonkeyPatch, links: list[tuple[str, str]], lease_ms: int
+) -> None:
+    with quiet(), World(1) as world:
+        bench = Bench(world, monkeypatch, lease_ms)
+        world.network.impair("cut", links, CUT)
+        for _ in range(300):  # long enough for the transport to close the link
+            world.run_for(0.05)
+            assert [replica.scheduling.worker.absent() for replica in bench.replicas.values()] == [()] * 3
+        assert bench.sessions("n2") or bench.sessions("n3")
+
+
 def test_agents_stay_if_every_disk_is_full(bench: Bench) -> None:
     sessions = [dict(replica.sessions.regular.by_node()) for replica in bench.replicas.values()]
     for replica in bench.replicas.values():

@@ -49,6 +49,7 @@ class SimReplica:
         presence = NodePresence(
             node=self.name,
             peers=Mock(),
+            others=always_empty,
             linked=always_empty,
             connected=lambda: self.cluster.sessions,
             registered=lambda: self.state.store.nodes.slot_of,

@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
+from functools import partial
+from itertools import combinations
 from random import Random
+from types import SimpleNamespace
 from unittest.mock import Mock
 
 import msgspec
 import pytest
 
-from scheduler.replication.presence import ABSENT_S, AWAITED_S, POLL_S, NodePresence
+from cluster.errors import SkerryError
+from scheduler.replication.presence import ABSENT_S, AWAITED_S, POLL_S, PRESENCE_RPC, RELAY_RPC, NodePresence
 from scheduler.replication.proposals import BadRpc
 from tests.support.virtual_loop import run_virtually
 
@@ -35,6 +40,7 @@ class Cluster:
         return NodePresence(
             node="n1",
             peers=self,
+            others=lambda: self.linked,
             linked=lambda: self.linked,
             connected=lambda: self.sessions,
             registered=lambda: self.registered,
@@ -128,6 +134,7 @@ async def test_returning_nodes_cost_no_scan_of_all_nodes_and_can_become_absent_a
     presence = NodePresence(
         node="n1",
         peers=Mock(),
+        others=tuple,
         linked=tuple,
         connected=lambda: nodes[:1],
         registered=registered,
@@ -154,6 +161,7 @@ def test_returning_nodes_do_not_make_a_large_cluster_poll_more_often(node_count:
         presence = NodePresence(
             node="n1",
             peers=Mock(),
+            others=tuple,
             linked=tuple,
             connected=connected,
             registered=lambda: nodes,
@@ -169,3 +177,122 @@ def test_returning_nodes_do_not_make_a_large_cluster_poll_more_often(node_count:
 
     run_virtually(main())
     assert connected.call_count == polls
+
+
+class Mesh:
+    """Replicas n1 to n4 with one node each, a1 to a4. A request over a cut link fails."""
+
+    def __init__(self, *, notices_cuts: bool = True) -> None:
+        self.now_s = 100.0
+        self.relay_delay_s = 0.0
+        self.notices_cuts = notices_cuts
+        self.cut: list[set[str]] = []
+        self.requests: Counter[str] = Counter()
+        self.sessions = {f"n{number}": [f"a{number}"] for number in range(1, 5)}
+        self.replicas = {
+            name: NodePresence(
+                node=name,
+                peers=SimpleNamespace(request=partial(self.request, name)),
+                others=partial(self.others, name),
+                linked=partial(self.linked, name),
+                connected=partial(self.sessions.__getitem__, name),
+                registered=lambda: ("a1", "a2", "a3", "a4"),
+                now_s=lambda: self.now_s,
+                on_change=Mock(),
+                age_s=lambda node: 100.0,
+            )
+            for name in self.sessions
+        }
+
+    def others(self, name: str) -> list[str]:
+        return [other for other in self.sessions if other != name]
+
+    def linked(self, name: str) -> list[str]:
+        return [other for other in self.others(name) if not self.notices_cuts or {name, other} not in self.cut]
+
+    async def request(self, sender: str, to: str, method: str, body: bytes, *, timeout_s: float) -> bytes:
+        self.requests[method] += 1
+        if {sender, to} in self.cut:
+            raise SkerryError("the link is cut")
+        if method == PRESENCE_RPC:
+            return await self.replicas[to].serve(sender, body)
+        response = await self.replicas[to].serve_relay(sender, body)
+        self.now_s += self.relay_delay_s
+        return response
+
+    async def poll_all(self) -> None:
+        self.now_s += POLL_S
+        for presence in self.replicas.values():
+            await presence.poll()
+
+
+@pytest.mark.parametrize("notices_cuts", [True, False])
+@pytest.mark.parametrize("leader", ["n1", "n2", "n3", "n4"])
+async def test_no_node_is_absent_while_every_replica_reaches_the_leader(leader: str, notices_cuts: bool) -> None:
+    mesh = Mesh(notices_cuts=notices_cuts)
+    await mesh.poll_all()
+    mesh.cut = [set(pair) for pair in combinations(mesh.others(leader), 2)]
+    for _ in range(10):
+        await mesh.poll_all()
+        assert [presence.absent for presence in mesh.replicas.values()] == [()] * 4
+
+
+async def test_nothing_is_relayed_while_all_links_work() -> None:
+    mesh = Mesh()
+    for _ in range(10):
+        await mesh.poll_all()
+    assert mesh.requests == {PRESENCE_RPC: 10 * 6}
+
+
+async def test_only_the_requested_lists_are_relayed() -> None:
+    mesh = Mesh()
+    await mesh.poll_all()
+    mesh.now_s += 1.5
+    response = await mesh.replicas["n2"].serve_relay("n3", msgspec.msgpack.encode(["n1", "n9"]))
+    assert msgspec.msgpack.decode(response) == {"n1": [msgspec.msgpack.encode(["a1"]), 1500]}
+
+
+@pytest.mark.parametrize("delay_s", [0.0, 0.25])
+async def test_relayed_list_expires_with_its_original(delay_s: float) -> None:
+    mesh = Mesh()
+    mesh.cut = [{"n1", other} for other in mesh.others("n1")]
+    await mesh.poll_all()
+    await mesh.replicas["n2"].serve("n1", msgspec.msgpack.encode(["a1"]))
+    expiry_s = mesh.now_s + ABSENT_S
+    mesh.relay_delay_s = delay_s
+    mesh.now_s += POLL_S
+    for name in ("n3", "n4", "n2"):  # the copies return to where they came from
+        await mesh.replicas[name].poll()
+        assert "a1" not in mesh.replicas[name].absent
+    mesh.now_s = expiry_s
+    assert all("a1" in presence.absent for presence in map(mesh.replicas.get, mesh.others("n1")))
+
+
+@pytest.mark.parametrize("age_s", [ABSENT_S - 1, ABSENT_S])
+async def test_node_returns_only_for_the_rest_of_the_time_of_a_relayed_list(age_s: float) -> None:
+    mesh = Mesh()
+    mesh.cut = [{"n1", other} for other in mesh.others("n1")]
+    await mesh.replicas["n2"].serve("n1", msgspec.msgpack.encode(["a1"]))
+    expiry_s = mesh.now_s + ABSENT_S
+    mesh.now_s += age_s
+    asker = mesh.replicas["n3"]
+    await asker.serve("n4", msgspec.msgpack.encode(["a4"]))
+    assert "a1" in asker.absent
+    await asker._fetch_relayed("n2", ["n1"])  # a planner may read `absent` before the poll ends
+    assert ("a1" in asker.absent) == (age_s >= ABSENT_S)
+    mesh.now_s = expiry_s
+    assert "a1" in asker.absent
+
+
+async def test_older_copy_does_not_replace_a_list() -> None:
+    mesh = Mesh()
+    await mesh.poll_all()
+    mesh.cut = [{"n1", other} for other in mesh.others("n1")]
+    mesh.now_s += 1
+    await mesh.replicas["n3"].serve("n1", msgspec.msgpack.encode(["a1"]))
+    expiry_s = mesh.now_s + ABSENT_S
+    mesh.now_s += POLL_S
+    await mesh.replicas["n3"].poll()
+    assert mesh.requests[RELAY_RPC] == 2
+    mesh.now_s = expiry_s - 0.5
+    assert "a1" not in mesh.replicas["n3"].absent

@@ -42,6 +42,7 @@ def test_cluster_keeps_serving_whichever_replica_is_half_broken(fault, replica):
     ("name", "failure"),
     [
         ("stuck-replica-keeps-shard", HUNG_FOLLOWER),
+        ("sessions-not-relayed", CUT_BETWEEN_FOLLOWERS),
         ("ready-without-progress", HUNG_FOLLOWER),
         ("survives-ignores-links", CUT_BETWEEN_FOLLOWERS),
         ("own-stall-blamed-on-peers", STALL),
