@@ -250,13 +250,16 @@ class SchedulingCycle:
     def _note_later_nominations(self, nominated: Sequence[Placement]) -> None:
         """Fill in `_nominated_later`. The nominations of each node are given in order of precedence."""
         by_slot: dict[int, tuple[int, ...]] = {}
+        below_priority: dict[tuple[int, int], tuple[int, ...] | None] = {}
         for placement in reversed(nominated):
             entry = self._planner.tracker.get((placement.allocation, placement.attempt))
             if entry is None:
                 continue
             later = by_slot.get(entry.slot)
-            if later is not None and precedes_later_nominations(entry.record):
-                self._nominated_later[placement.allocation] = later
+            lower = below_priority.setdefault((entry.slot, entry.record.spec.priority), later)
+            overtaken = lower if entry.record.spec.gang else later
+            if overtaken is not None and precedes_later_nominations(entry.record):
+                self._nominated_later[placement.allocation] = overtaken
             by_slot[entry.slot] = entry.request.need if later is None else tuple(map(add, later, entry.request.need))
 
     def _note_nominees(self, job: JobRecord, nominated: Sequence[Placement]) -> None:

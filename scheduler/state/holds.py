@@ -196,9 +196,10 @@ def is_stalled_before(gang: JobRecord, job: JobRecord) -> bool:
 def precedes_later_nominations(job: JobRecord) -> bool:
     """Return whether a nominated allocation may start before the victims of its node's later nominations have exited.
 
-    One with GPUs or exclusive CPUs may not: it could take devices that leave the others no fit.
+    One with GPUs or exclusive CPUs may not: it could take devices that leave the others no fit. A gang precedes
+    only lower priorities: it may bring more members to a node than it has nominations there.
     """
-    return not (job.spec.gang or job.spec.gpu_thousandths or job.exclusive_cpus)
+    return not (job.spec.gpu_thousandths or job.exclusive_cpus)
 
 
 class Holds:
@@ -589,7 +590,7 @@ class Holds:
         for holder, hold in nominations:
             if holder is job and (job.spec.gang or hold.ordinal == ordinal):
                 is_nominated = True
-                if victims is None and precedes_later_nominations(job):
+                if victims is None and not job.spec.gang and precedes_later_nominations(job):
                     break
             elif inherits and holder.spec.priority <= job.spec.priority:
                 continue

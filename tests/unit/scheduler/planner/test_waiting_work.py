@@ -103,6 +103,30 @@ def test_nominated_job_does_not_wait_for_the_victim_of_a_later_nomination() -> N
         assert world.run() == [f"urgent.{ordinal}"]
 
 
+@pytest.mark.parametrize("gang_is_first", [False, True])
+def test_nominated_gang_does_not_wait_for_the_victim_of_a_lower_priority(gang_is_first: bool) -> None:
+    world = Cluster("a1")
+    world.run(sized("victim", 300, replicas=3))
+    nominees = [sized("minor", 300, priority=5), sized("gang", 300, priority=10, replicas=2, gang=True)]
+    for spec in reversed(nominees) if gang_is_first else nominees:
+        assert world.run(spec) == []
+    assert len(world.state.nominations()) == 3
+    for ordinal, placed in enumerate([[], ["gang.0", "gang.1"], ["minor.0"]]):
+        world.ends(f"default/victim.{ordinal}", STOPPED)
+        assert world.run() == placed
+
+
+def test_nominated_gang_keeps_its_nomination_beside_one_of_equal_priority() -> None:
+    world = Cluster("a1")
+    world.run(sized("victim", 300, replicas=3))
+    world.run(sized("gang", 300, priority=10, replicas=2, gang=True))
+    world.run(sized("peer", 300, priority=10))
+    for ordinal, placed in enumerate([[], [], ["gang.0", "gang.1", "peer.0"]]):
+        assert len(world.state.nominations()) == 3
+        world.ends(f"default/victim.{ordinal}", STOPPED)
+        assert sorted(world.run()) == placed
+
+
 @pytest.mark.parametrize("gang", [False, True])
 def test_other_replica_leaves_one_free_node_to_a_nominated_job(gang: bool) -> None:
     world = nominated(gang=gang)
