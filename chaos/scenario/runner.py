@@ -28,7 +28,7 @@ from chaos.progress import Detail, as_details
 from chaos.scenario.client_metrics import CLIENT_RECOVERY, client_recoveries, with_recovery
 from chaos.scenario.driven import DrivenTest
 from chaos.scenario.driver_protocol import Driver
-from chaos.scenario.expectations import budget_claim, invariant_claims, stall_behind_elections
+from chaos.scenario.expectations import INVARIANTS, budget_claim, invariant_claims, stall_behind_elections
 from chaos.scenario.forced_stop import killing_if_interrupted
 from chaos.scenario.http_load import HttpLoadGenerator
 from chaos.scenario.interruption import Interrupted, Interruption
@@ -41,6 +41,7 @@ from chaos.scenario.schema import ClusterSize, Scenario, fault_schedule, parse_s
 from chaos.system.experiment import SystemExperiment, SystemScenario
 from chaos.system.images import prefetch
 from chaos.system.waiting import announcing_wait
+from chaos.trace.clock import never_started
 from chaos.trace.events import Trace
 from chaos.trace.sentence import pluralise
 from chaos.trace.writes import load_note
@@ -573,6 +574,8 @@ def evaluate_run(scenario: Scenario, trace: Trace, run: Run, where: str) -> RunR
     # With clients, `linearizable` is about their register, and not about Skerry's own API.
     required = set(expect.always) - set(scenario.clients.claims if scenario.clients else ())
     claims += [*run.claims, *invariant_claims(checked, required, stall)]
+    if never_started(trace, run.id):  # what held on an idle cluster says nothing about the experiment
+        claims = [claim for claim in claims if claim.name != INVARIANTS]
     if run.test is not None:
         claims.insert(0, run.test.claim(trace).excused(disturbance))
     measured = metrics(trace, run.id, history)
@@ -593,6 +596,10 @@ def evaluate_run(scenario: Scenario, trace: Trace, run: Run, where: str) -> RunR
             name: value for name, value in measured.items() if name.startswith("client_") or name in expect.budget
         }
     started, ended = load_note(trace, run.id, NoteCode.LOAD_STARTED), load_note(trace, run.id, NoteCode.LOAD_STOPPED)
+    if started is not None:
+        # The first violation leads the report, and one from before the scenario cannot tell what its faults did.
+        invariants = {finding.name for finding in checked.invariants}
+        claims.sort(key=lambda claim: claim.name in invariants and claim.at_s is not None and claim.at_s < started.t)
     result = RunResult(
         scenario=scenario.name,
         verdict="unknown",  # `with_claims` sets the verdict and the reasons

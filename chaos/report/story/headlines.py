@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
+from itertools import pairwise
 
 from msgspec import Struct
 
 from chaos.checkers import Finding
 from chaos.checkers.runner import check_trace
-from chaos.faults.descriptions import described_faults
+from chaos.faults.descriptions import TOGETHER_MS, described_faults
 from chaos.history.jepsen import Verdict
 from chaos.report.story.availability import outage_causes, partial_outages, side_name, split_by_faults
 from chaos.report.story.faults import describe_state
@@ -27,12 +28,13 @@ from chaos.trace.outages import Outage, outages
 from chaos.trace.reachability import reachability
 from chaos.trace.sentence import duration, elapsed, join_names, join_some, pluralise
 from chaos.trace.writes import Write, measured_writes, percentile_ms
-from chaos.verdict.causes import leader_losses, leaders, stall_before, timeout_growths
+from chaos.verdict.causes import LeaderLoss, leader_losses, leaders, stall_before, timeout_growths
 from chaos.verdict.stalls import meanwhile, recorded_stall
 
 ITEMS_MAX = 3
 FAULT_NAMES_MAX = 12
 LEADERS_MAX = 5
+LINGERING_MIN_MS = 1000
 HOST = "Skerry"
 """The label of the line about the cluster that hosted a system."""
 
@@ -106,7 +108,9 @@ def _faults(trace: Trace, since_s: float) -> str:
     found = [fault for fault in trace.derive(described_faults) if fault.healed is None or fault.healed.t >= since_s]
     told = [f"{fault.text} ({elapsed(fault.began, fault.healed) if fault.healed else 'not healed'})" for fault in found]
     text = f"{'. '.join(told)}." if found else "No fault was injected."
-    if len(found) > ITEMS_MAX:  # any of them may be the decisive one, so shorten them all
+    moments = 1 + sum(later.began.ms - earlier.began.ms > TOGETHER_MS for earlier, later in pairwise(found))
+    is_shortened = moments > ITEMS_MAX or len(found) > 2 * ITEMS_MAX
+    if is_shortened:  # any of them may be the decisive one, so shorten them all
         counts = Counter(fault.name for fault in found)
         names = [name if count == 1 else f"{name} ({count} times)" for name, count in counts.items()]
         if len(names) > FAULT_NAMES_MAX:
@@ -119,7 +123,7 @@ def _faults(trace: Trace, since_s: float) -> str:
     if longest is None or longest.shape.kind == "connected":
         return text
     state = f"{describe_state(longest)}, for {duration(longest.until_ms - longest.since_ms)}."
-    return f"{text} Their longest overlap: {state}" if len(found) > ITEMS_MAX else f"{text} Together: {state}"
+    return f"{text} Their longest overlap: {state}" if is_shortened else f"{text} Together: {state}"
 
 
 def _leadership(trace: Trace, since_s: float) -> str:
@@ -131,12 +135,23 @@ def _leadership(trace: Trace, since_s: float) -> str:
     chain = [losses[0].elected, *(loss.successor for loss in losses)]
     names = [f"{event.n} (term {event.number('term')})" if event else "no leader" for event in chain]
     succession = ", then ".join(names[:LEADERS_MAX]) + _more(len(names) - LEADERS_MAX)
+    lingering_ms, deposed = max((_lingering_ms(trace, loss), loss.elected.n) for loss in losses)
+    if lingering_ms >= LINGERING_MIN_MS:
+        succession += f". {deposed} stepped down only {duration(lingering_ms)} after its successor was elected"
     causes = [loss.cause.text for loss in losses if loss.cause]
     if not causes:
         stall = next(filter(None, (stall_before(trace, loss) for loss in losses)), "")
         return f"{succession}. No fault explains it, but {stall}." if stall else f"{succession}. Cause: unknown."
     label = "Cause" if len(causes) == len(losses) else f"Cause, known for {len(causes)} of {len(losses)} changes"
     return f"{succession}. {label}: {join_some(list(dict.fromkeys(causes)), 2)}."
+
+
+def _lingering_ms(trace: Trace, loss: LeaderLoss) -> int:
+    """Return how long after its successor's election a leader stepped down, or 0 if it never did."""
+    led = loss.elected
+    own = (event for event in trace.kind("role") if (event.n, event.inc) == (led.n, led.inc) and event.hlc > led.hlc)
+    step_down = next((event for event in own if event.get("role") != "leader"), None)
+    return step_down.ms - loss.successor.ms if step_down and loss.successor else 0
 
 
 def _more(count: int) -> str:

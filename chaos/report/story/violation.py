@@ -153,7 +153,7 @@ def _exchanges(trace: Trace, run: str, operations: Sequence[ClientOperation]) ->
     sources = [source for source in heard if any(heard[source])]
     is_poll = first.sent.text("f") == "poll"  # it may return what had arrived before it began
     if not sources:
-        conclusion = ", so none of them gave the answer" if first.outcome == "ok" and not is_poll else ""
+        conclusion = ", so it answered on its own" if first.outcome == "ok" and not is_poll else ""
         return f"No data from other members reached it meanwhile{conclusion}."
     if is_poll and len(heard) > 1:
         return ""

@@ -185,6 +185,7 @@ def test_summary_of_a_violation_still_says_whether_a_write_was_lost(tmp_path: Pa
     safety = headlines(read_trace(tmp_path))[-1].text
     assert safety.startswith("Violated cut-off-leader-steps-down")
     assert safety.endswith("No acknowledged write was lost.")
+    assert re.search(r"n\d stepped down only [\d.]+ s after", headlines(read_trace(tmp_path))[1].text)
 
 
 def test_jobs_of_the_load_are_summarised_together(tmp_path: Path) -> None:

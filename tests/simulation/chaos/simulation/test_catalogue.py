@@ -78,6 +78,8 @@ def test_scenario_has_its_documented_verdict_and_shows_its_lesson(name, tmp_path
         assert low <= result.metrics[metric] <= high, metric
     if name in STORIES:
         assert re.search(STORIES[name], "\n".join(sentence.line for sentence in explain_trace(trace)))
+    if name == "broken-fencing":
+        assert result.unmet_claims[0].name == "at-most-one-process"
     if name == "hung-follower":
         summary = {line.label: line.text for line in headlines(trace)}
         assert re.fullmatch(r"n\d lost its shard to n\d and n\d( for [\d.]+ s)?\.", summary["Shards"])

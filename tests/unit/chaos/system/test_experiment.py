@@ -343,6 +343,11 @@ def test_broken_client_or_system_is_unknown(run, table, hook, reason):
     assert reason in "\n".join(result.reasons)
 
 
+def test_no_claim_holds_if_the_system_never_started(run):
+    result = run(Cluster(always("ready", "hang")))
+    assert [claim.name for claim in result.claims if claim.status == "held"] == []
+
+
 def test_system_that_does_not_recover_is_not_accused_of_losing_data(run):
     cluster = Cluster()
     answers = {"ready": Completed(1, b"", b"no leader"), "all": Completed(0, b"", b"")}
@@ -447,7 +452,8 @@ def test_interrupted_run_neither_passes_nor_accuses(run, table, delay_s):
     budget = "[expect]\nbudget = {client_availability_pct = 99}\n"
     result = run(interrupted_after(delay_s, Cluster()), table, budget + KILL)
     assert (result.verdict, result.interrupted, result.reasons[0]) == ("unknown", True, "the run was interrupted")
-    assert [claim.name for claim in result.claims if claim.status != "undecided"] == ["skerry-invariants"]
+    decided = [claim.name for claim in result.claims if claim.status != "undecided"]
+    assert decided == (["skerry-invariants"] if delay_s else [])
 
 
 @pytest.mark.parametrize(("delay_s", "verdict"), [(2, "unknown"), (1000, "fail")])

@@ -377,7 +377,7 @@ def test_story_and_plots_show_every_affected_operation(monkeypatch, packets, gap
     (text,) = (told.line for told in explain_trace(made.trace(), "r", history) if "Affected" in told.text)
     assert "1.505 s  Affected: 3 writes" in text
     assert "db.0 was seen as leader, and was cut off from db.1, and could not send to db.2." in text
-    assert ("none of them gave the answer" in text) == is_alone
+    assert ("it answered on its own" in text) == is_alone
     page = report(made.trace(), history=history)
     assert (page.count("mark bad"), page.count("mark good")) == (3, 2)
     for expected in ("The first came during the isolate fault", "<h3>Latency", "<h3>Throughput"):
@@ -465,6 +465,14 @@ def test_summary_names_the_last_of_many_faults():
         made.fault(ms, ms + 500, "pause", target="r/db.1", **PAUSED)
     made.fault(5000, 6000, "kill", target="r/db.0", **KILLED)
     assert headlines(made.trace())[0].text == "4 faults: the pause fault on db.1 (3 times); the kill fault on db.0."
+
+
+def test_summary_tells_the_faults_of_two_steps_in_full():
+    made = system()
+    for ms in (1000, 5000):
+        for number in (0, 1):
+            made.fault(ms + number, ms + 1000 + number, "kill", target=f"r/db.{number}", **KILLED)
+    assert headlines(made.trace())[0].text.count("(1.0 s)") == 4
 
 
 def test_followers_are_neither_a_split_brain_nor_filled():
