@@ -58,7 +58,7 @@ class Cluster(Protocol):
     trace: Path
     """Local directory for the run's trace."""
     checkpoint: Path
-    """Where runs on this cluster keep their `chaos.trace.checkpoint.Checkpoint`."""
+    """Where runs on this cluster keep their `chaos.trace.excerpt.checkpoint.Checkpoint`."""
     netns: dict[str, Any] | None
     """The cluster's `Topology` if it runs in network namespaces, where it has no proxy."""
     gateway_url: str | None

@@ -11,7 +11,7 @@ from chaos.checkers.base import RuleChecker, run_rules
 from chaos.checkers.harness import weaknesses
 from chaos.errors import ScenarioInvalid
 from chaos.trace.events import Event, Trace
-from chaos.trace.namespaces import remove_other_namespaces
+from chaos.trace.excerpt.namespaces import remove_other_namespaces
 
 TRACE_ONLY_CHECKERS = ("internal-assertions", "trace-complete")
 """Checkers of the trace itself. Passing only these proves nothing about the cluster."""

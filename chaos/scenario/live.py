@@ -25,8 +25,8 @@ from chaos.scenario.results import RunResult
 from chaos.scenario.runner import Progress, Run, evaluate_run, no_progress
 from chaos.scenario.schema import Scenario
 from chaos.system.waiting import announcing_wait
-from chaos.trace.checkpoint import RunTrace, load_checkpoint, save_checkpoint
 from chaos.trace.events import FLUSH_MS
+from chaos.trace.excerpt.checkpoint import RunTrace, load_checkpoint, save_checkpoint
 from chaos.trace.reader import read_trace
 from cluster.errors import SkerryError
 from cluster.runtime.rng import SystemRng

@@ -58,7 +58,7 @@ class Event(Struct, eq=False, gc=False):
         k: Event kind.
         raw: The fields specific to the kind, for code that copies, compares or shows all of them.
         lc: Lamport clock.
-        is_past: It describes the cluster's state before the run. See `chaos.trace.compaction`.
+        is_past: It describes the cluster's state before the run. See `chaos.trace.excerpt.compaction`.
     """
 
     hlc: int

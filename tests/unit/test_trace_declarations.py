@@ -52,7 +52,7 @@ def test_every_read_in_the_product_is_declared() -> None:
 
 def test_no_reader_takes_a_field_from_the_raw_fields() -> None:
     # Hiding namespaces rewrites events of every kind, and must not skip a field that is not declared.
-    exempt = "chaos.trace.events", "chaos.trace.namespaces"
+    exempt = "chaos.trace.events", "chaos.trace.excerpt.namespaces"
     for name, source in product_sources().items():
         if "from chaos.trace" in source and name not in exempt:
             assert ".raw[" not in source, name

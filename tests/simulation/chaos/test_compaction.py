@@ -10,8 +10,8 @@ from chaos.checkers.runner import check_trace
 from chaos.simulation.fuzz.plan import draw_plan
 from chaos.simulation.fuzz.run import runner
 from chaos.simulation.mutations import MUTATIONS
-from chaos.trace.compaction import compact
 from chaos.trace.events import Trace
+from chaos.trace.excerpt.compaction import compact
 from chaos.trace.reader import damage, read_trace
 from tests.support.budget import sample
 

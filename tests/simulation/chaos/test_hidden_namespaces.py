@@ -9,8 +9,8 @@ import pytest
 from chaos.checkers.runner import check_trace, without_other_namespaces
 from chaos.simulation.fuzz.plan import draw_plan
 from chaos.simulation.fuzz.run import runner
-from chaos.trace.checkpoint import write_trace
 from chaos.trace.events import Trace
+from chaos.trace.excerpt.checkpoint import write_trace
 from chaos.trace.reader import read_trace
 from tests.support.budget import sample
 

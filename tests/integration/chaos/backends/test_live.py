@@ -25,7 +25,7 @@ from chaos.scenario.live import run_scenario
 from chaos.scenario.results import RunResult
 from chaos.scenario.runner import ended_early
 from chaos.scenario.schema import parse_scenario
-from chaos.trace.checkpoint import Checkpoint, RunTrace, save_checkpoint
+from chaos.trace.excerpt.checkpoint import Checkpoint, RunTrace, save_checkpoint
 from chaos.trace.faults import fault_intervals
 from chaos.trace.reader import damage, read_trace
 from skerry.dev.control import DevCluster, RemoteCluster

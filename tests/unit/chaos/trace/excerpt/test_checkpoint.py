@@ -15,9 +15,10 @@ import pytest
 from chaos.checkers.runner import check_trace, without_other_namespaces
 from chaos.report.pages.page import render
 from chaos.report.pages.timeline import timeline_of
-from chaos.trace import checkpoint, reader
-from chaos.trace.checkpoint import RunTrace, load_checkpoint, save_checkpoint
+from chaos.trace import reader
 from chaos.trace.events import Trace
+from chaos.trace.excerpt import checkpoint
+from chaos.trace.excerpt.checkpoint import RunTrace, load_checkpoint, save_checkpoint
 from chaos.trace.reader import damage, read_trace
 from skerry.dashboard.record import record
 

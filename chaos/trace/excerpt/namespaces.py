@@ -13,8 +13,8 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from chaos.trace.compaction import OMISSION_TEXT
 from chaos.trace.events import Event, Incarnation
+from chaos.trace.excerpt.compaction import OMISSION_TEXT
 from cluster.faults.effects import EVERY_NAMESPACE
 from cluster.trace_events import KINDS, consensus
 

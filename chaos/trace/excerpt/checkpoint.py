@@ -22,8 +22,8 @@ from msgspec.structs import replace
 
 from chaos.errors import TraceUnreadable
 from chaos.redaction import hide_in
-from chaos.trace.compaction import compact
 from chaos.trace.events import Event, Incarnation, Trace
+from chaos.trace.excerpt.compaction import compact
 from chaos.trace.reader import EVENTS_MAX, FILES_MAX, PAST_FIELD, read_appended
 
 FORMAT: Final = 3

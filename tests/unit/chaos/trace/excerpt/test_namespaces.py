@@ -10,9 +10,9 @@ import pytest
 from chaos.checkers import CHECKERS, Finding
 from chaos.checkers.runner import check_trace, without_other_namespaces
 from chaos.redaction import hiding
-from chaos.trace.checkpoint import Checkpoint, RunTrace
 from chaos.trace.events import Event, Trace
-from chaos.trace.namespaces import hide_in_message, remove_other_namespaces
+from chaos.trace.excerpt.checkpoint import Checkpoint, RunTrace
+from chaos.trace.excerpt.namespaces import hide_in_message, remove_other_namespaces
 from cluster.runtime.clock import SystemClock
 from cluster.telemetry.trace import file_tracer
 
