@@ -176,7 +176,9 @@ def hide_others(caller: Caller, store: StateStore, value: T, *, prose: bool = Fa
 
     def hidden(found: re.Match[str]) -> str:
         exists = found[1] in store.jobs.by_id or found[1] in store.services.specs
-        return HIDDEN if exists and not caller.sees(found[2]) else found[0]
+        # The cause of a stop outlives the job that it names. Unlike an allocation, `http/1.1` has a number as its name.
+        is_allocation = found[3] and not found[1].partition("/")[2].isdigit()
+        return HIDDEN if (exists or is_allocation) and not caller.sees(found[2]) else found[0]
 
     def cleaned(part: Any, is_prose: bool) -> Any:
         if isinstance(part, Struct):

@@ -159,3 +159,9 @@ def test_explanations_do_not_name_jobs_of_other_namespaces() -> None:
     hidden = hide_others(Caller(namespaces=("shop",)), world.state.store, document)
     assert hidden == document | {"replaced": [{"why": f"preempted by {HIDDEN}, not skerry/pool"}]}
     assert hide_others(Caller(namespaces=("default",)), world.state.store, document) == document
+
+
+def test_explanations_do_not_name_allocations_of_jobs_that_are_gone() -> None:
+    why = "it was preempted by bank/payroll.0, and spoke http/1.1"
+    hidden = hide_others(Caller(namespaces=("shop",)), SchedulerWorld().state.store, {"why": why})
+    assert hidden == {"why": f"it was preempted by {HIDDEN}, and spoke http/1.1"}
