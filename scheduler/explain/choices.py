@@ -65,7 +65,8 @@ def _describe(choice: Choice) -> str:
         return _REASONS[choice.rule]
     for_gang = " within its gang's placement" if choice.rule == "gang" else ""
     if not choice.candidates:
-        return f"ranked first by profile {choice.profile}{for_gang}; the scores were not recorded"
+        # A restart in place, an avoided node or the shard bonus may have outweighed the profile's score.
+        return f"the planner's first choice{for_gang}; the scores were not recorded"
     if len(choice.candidates) == 1:
         return f"the only node that could take it{for_gang}"
     chosen, other = choice.candidates

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import click
 
+from scheduler.model.choices import RECORDED_PER_JOB
 from scheduler.model.features.autoscaling import AutoscalingStatus, format_amount
-from scheduler.model.responses.explain import DriverChoice, Explanation, NodeScore, PlacementReason
+from scheduler.model.responses.explain import DriverChoice, Explanation, NodeScore
 from scheduler.model.units import format_cpu, format_memory
 from skerry.cli.common import (
     Target,
@@ -69,16 +70,20 @@ def explain(target: Target, name: str) -> int:
         _print_placement(response)
         if choice := response.drivers:
             _print_drivers(choice)
-    elif response.placements:
-        _print_reasons(response.placements)
+    else:
+        _print_reasons(response)
     if (status := response.autoscaling) and status.enabled:
         _print_autoscaling(status)
     return 0
 
 
-def _print_reasons(placements: list[PlacementReason]) -> None:
-    echo("\nas decided at placement:")
-    for placement in placements:
+def _print_reasons(response: Explanation) -> None:
+    if not response.placements:
+        return
+    is_partial = response.counts.get("replicas", 0) > RECORDED_PER_JOB
+    scope = f" (recorded only for the first {RECORDED_PER_JOB} allocations)" if is_partial else ""
+    echo(f"\nas decided at placement{scope}:")
+    for placement in response.placements:
         planner = f" by {placement.decided_by}" if placement.decided_by else ""
         echo(f"{placement.allocation} on {placement.node}, at {format_utc_time(placement.placed_ms)}{planner}")
         echo(f"  {placement.why}")
@@ -90,8 +95,7 @@ def _print_reasons(placements: list[PlacementReason]) -> None:
 def _print_placement(response: Explanation) -> None:
     if (nearest := response.nearest) and nearest.change not in response.reason:
         echo(f"nearest: {nearest.node}: {nearest.change}")
-    if response.placements:
-        _print_reasons(response.placements)
+    _print_reasons(response)
     if replaced := response.replaced:
         echo("\nmoved or restarted, newest first:")
         moves = [(row.allocation, row.source, row.destination, row.why) for row in replaced]

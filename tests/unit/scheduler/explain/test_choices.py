@@ -10,11 +10,12 @@ from msgspec.structs import replace
 from scheduler.engine.selection import NodePicker
 from scheduler.explain.placement import explain
 from scheduler.model.choices import RECORDED_PER_JOB
-from scheduler.model.commands import Placement
+from scheduler.model.commands import Placement, Plan, SetOwners
 from scheduler.model.responses.explain import Explanation, PlacementReason
 from scheduler.planner.planner import Planner
 from skerry.cli import main
-from tests.support.scheduler.scheduler_world import OOM, STOPPED, SchedulerWorld, job
+from tests.support.scheduler.forks import ForkedWorld, available
+from tests.support.scheduler.scheduler_world import MIB, OOM, STOPPED, SchedulerWorld, job
 
 WEB = "default/web.0"
 
@@ -28,6 +29,12 @@ def explained(world: SchedulerWorld, name: str = "web") -> Explanation:
 def reason(world: SchedulerWorld, name: str = "web") -> PlacementReason:
     (only,) = explained(world, name).placements
     return only
+
+
+def printed(world: SchedulerWorld, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> str:
+    monkeypatch.setattr("skerry.cli.jobs.explain.call", lambda target, ask: explained(world))
+    assert main.run(["explain", "web", "--address", "http://127.0.0.1:1", "--token", "x"]) == 0
+    return capsys.readouterr().out
 
 
 def with_a_busy_node() -> SchedulerWorld:
@@ -54,12 +61,52 @@ def test_reason_stays_when_another_node_becomes_better(
     world.register("a4", cpu=64_000)
     assert explained(world).scores[0].node == "a4"
     assert reason(world) == recorded
-    monkeypatch.setattr("skerry.cli.jobs.explain.call", lambda target, ask: explained(world))
-    assert main.run(["explain", "web", "--address", "http://127.0.0.1:1", "--token", "x"]) == 0
-    output = capsys.readouterr().out
-    print(output)
-    assert f"{WEB} on a2, at " in output
+    output = printed(world, monkeypatch, capsys)
+    assert f"as decided at placement:\n{WEB} on a2, at " in output
     assert "  ranked first of 2 nodes that fit by profile spread\n  a2: score " in output
+
+
+def test_record_describes_the_chosen_node_and_its_best_rival() -> None:
+    world = SchedulerWorld()
+    for node, cpu in (("a1", 1000), ("a2", 2000), ("a3", 4000), ("a4", 500)):
+        world.register(node, cpu=cpu)
+    world.submit(job(cpu_millicores=400))
+    world.schedule()
+    assert [row.node for row in reason(world).compared] == ["a3", "a2"]
+    assert "level with" not in reason(world).why
+
+
+def test_record_counts_the_allocations_that_the_same_plan_has_placed() -> None:
+    world = SchedulerWorld("a1", "a2", cpu=1000, memory=256 * MIB)
+    world.submit(job(replicas=3, cpu_millicores=100, memory_bytes=64 * MIB))
+    world.schedule()
+    third = explained(world).placements[2]
+    assert [(row.cpu_free_percent, row.memory_free_percent, row.peers) for row in third.compared] == [(90, 75, 1)] * 2
+    assert third.why.endswith(f", level with {third.compared[1].node}")
+
+
+def test_shard_bonus_explains_a_node_with_a_lower_score() -> None:
+    world = SchedulerWorld()
+    world.apply(SetOwners(1, ("n1", "n2"), "n1", "", 0))
+    shards = world.state.store.shards
+    node_of = {shards.owner(f"a{number}"): f"a{number}" for number in range(20)}
+    world.register(node_of["n1"], cpu=3000)
+    world.register(node_of["n2"], cpu=4000)
+    world.submit(job())
+    plan = Planner(world.state).plan(world.now_ms, owner="n1")
+    world.apply(Plan(tuple(plan.placements), "n1", "", world.now_ms, shards.epoch))
+    assert reason(world).why.endswith(f"with the bonus for the planner's shard, which {node_of['n2']} did not get")
+
+
+def test_system_job_and_adopted_attempt_have_reasons_of_their_own() -> None:
+    world = SchedulerWorld("a1")
+    side = ForkedWorld(world, 1, "a1")
+    side.submit(available())
+    side.start(WEB)
+    side.merge()
+    world.submit(job("agent", kind="system"))
+    world.schedule()
+    assert (reason(world).rule, reason(world, "agent").rule) == ("adopted", "system")
 
 
 def test_failure_explains_a_node_with_a_lower_score() -> None:
@@ -113,6 +160,32 @@ def test_records_are_bounded() -> None:
     assert len(choices) == RECORDED_PER_JOB + 1
     assert sum(bool(choice.candidates) for choice in choices) == RECORDED_PER_JOB
     assert "the scores were not recorded" in reason(world, "db").why
+
+
+def test_output_says_that_later_allocations_have_no_record(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    world = SchedulerWorld("a1", "a2")
+    world.submit(job(replicas=RECORDED_PER_JOB + 1, cpu_millicores=1))
+    world.schedule()
+    output = printed(world, monkeypatch, capsys)
+    assert "recorded only for the first 10 allocations" in output
+    assert "default/web.9 on " in output
+    assert "default/web.10" not in output
+
+
+def test_profile_is_not_credited_when_no_scores_were_recorded() -> None:
+    world = with_a_busy_node()
+    world.schedule()
+    world.runs(WEB)
+    world.ends(WEB, OOM)
+    world.now_ms += 60_000
+    world.register("a4", cpu=64_000)
+    world.submit(job("first", replicas=RECORDED_PER_JOB, cpu_millicores=1, priority=9))
+    assert max(explained(world).scores, key=lambda row: row.score).node == "a4"
+    world.schedule()
+    assert (reason(world).node, reason(world).compared) == ("a2", [])
+    assert "profile" not in reason(world).why
 
 
 @pytest.mark.parametrize("seed", range(5))
