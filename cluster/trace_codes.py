@@ -20,6 +20,8 @@ class NoteCode(StrEnum):
     WATCH_BEGAN = "watch-began"
     """A run began to watch for the faults of other clients."""
     WATCH_ENDED = "watch-ended"
+    FAULT_INCOMPLETE = "fault-incomplete"
+    """The injection of `fault` failed or was interrupted, so it took effect in part or not at all."""
     STALLS_MEASURED = "stalls-measured"
     """How much time the harness's machine withheld from a run."""
     OBSERVATION_ENDED = "observation-ended"

@@ -59,7 +59,11 @@ def described_faults(trace: Trace) -> list[DescribedFault]:
     bursts: list[list[FaultInterval]] = []
     flaps: dict[str, list[FaultInterval]] = {}
     for interval in trace.derive(fault_intervals):
-        if not interval.on_links:
+        if interval.is_incomplete:
+            name = _fault_name(trace, interval)
+            text = f"{name[0].upper()}{name[1:]} failed to apply, and took effect in part or not at all"
+            found.append(DescribedFault(text, name, (interval,)))
+        elif not interval.on_links:
             found.append(_machine_fault(trace, interval))
         elif _is_flap(interval):
             flaps.setdefault(interval.fault.text("part_of"), []).append(interval)

@@ -45,6 +45,7 @@ from chaos.progress import Detail
 from chaos.trace.members import job_of
 from cluster.errors import SkerryError
 from cluster.faults.effects import LinkTraffic, NodeAction, NodeEffect
+from cluster.trace_codes import NoteCode
 
 LATE_S: Final = 0.05
 """A fault that begins later than this postpones the rest of the schedule."""
@@ -509,10 +510,21 @@ class Engine:
             await task
 
     async def _apply(self, active: _Active, phase: str) -> None:
-        """Trace a fault, and hand its effect to the part of the backend that controls its kind of target."""
-        fault, workloads = active.fault, self._backend.workloads
+        """Trace a fault, and put it into effect."""
         active.phase, active.effective_since_s = phase, None
         self._trace_fault(active)
+        try:
+            await self._hand_to_backend(active, phase)
+        except BaseException:
+            # The `heal` event could not record this, because the heal is likely to fail for the same reason.
+            text = f"the fault {phase} was not applied completely"
+            self._backend.tracer.emit("note", code=NoteCode.FAULT_INCOMPLETE, text=text, run=self._run, fault=phase)
+            raise
+        active.effective_since_s = _now_s()
+
+    async def _hand_to_backend(self, active: _Active, phase: str) -> None:
+        """Hand a fault's effect to the part of the backend that controls its kind of target."""
+        fault, workloads = active.fault, self._backend.workloads
         if fault.effect is not None:
             await self._impair(active, phase)
         elif fault.workloads_only and workloads is not None and fault.definition.on_disks:
@@ -529,7 +541,6 @@ class Engine:
             await _all(self._begin_on_machine(nodes, node, active) for node in fault.nodes)
         else:
             await _all(self._recompute(node, fault.definition.action(), active.proof) for node in fault.nodes)
-        active.effective_since_s = _now_s()
 
     async def _undo(self, active: _Active) -> None:
         """Remove a fault's current effect, collect the evidence of what it did, and trace the heal."""

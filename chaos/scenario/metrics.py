@@ -307,7 +307,9 @@ def sometimes(trace: Trace, run: str) -> dict[str, bool]:
         "shard-moved": _shard_moved(trace, run),
         "message-relayed": any(event.has("via") and event.ms >= load_ms for event in trace.kind("recv")),
         "link-cut": any(
-            cut.heal is not None for cut in full_cuts(trace) if start is not None and cut.fault.ms >= start
+            cut.heal is not None and not cut.is_incomplete
+            for cut in full_cuts(trace)
+            if start is not None and cut.fault.ms >= start
         ),
         "process-restarted": any(
             incarnation.next_hlc is not None and start_hlc is not None and incarnation.killed_hlc >= start_hlc
@@ -320,7 +322,7 @@ def sometimes(trace: Trace, run: str) -> dict[str, bool]:
 def system_sometimes(trace: Trace, run: str) -> dict[str, bool]:
     """Return which coverage points the members and clients of a run's system reached."""
     own = _faults(trace, run)
-    faults = [fault for fault in trace.derive(fault_intervals) if fault.fault in own]
+    faults = [fault for fault in trace.derive(fault_intervals) if fault.fault in own and not fault.is_incomplete]
     changes = [event for event in trace.kind("member") if event.text("run") == run and own and event.hlc > own[0].hlc]
     operations = measured_operations(trace, run).get("", [])
     acknowledged = [(write.sent, write.ended) for write in operations if write.is_write and write.outcome == "ok"]

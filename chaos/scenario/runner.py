@@ -19,6 +19,7 @@ from chaos.backends.protocols import Backend, LiveBackend, failed_starts
 from chaos.checkers.runner import check_trace
 from chaos.cluster_status import StatusReader, until
 from chaos.errors import FaultUnsupported, ResponseInvalid, SelectorUnresolved
+from chaos.faults.descriptions import described_faults
 from chaos.faults.engine import Engine
 from chaos.faults.proof import Proof, idle_cuts
 from chaos.faults.selectors import Roles, job_selectors, needs_leader, resolve_groups
@@ -672,7 +673,9 @@ def _judge_system(
 def _exercised_claim(scenario: Scenario, trace: Trace, run: Run, idle: list[str]) -> Claim:
     """Claim that the faults took effect, without which a pass proves nothing. `idle` describes cuts without traffic."""
     unexercised = run.system.unexercised(run.proofs, trace) if run.system else []
-    problems = [*run.unproven, *ended_early(trace, run.id), *idle, *unexercised]
+    own = (fault for fault in trace.derive(described_faults) if fault.began.text("id").startswith(f"{run.id}-"))
+    failed = [f"{fault.name} failed to apply" for fault in own if fault.intervals[0].is_incomplete]
+    problems = [*run.unproven, *ended_early(trace, run.id), *idle, *unexercised, *failed]
     summary = "each fault that began took effect" + (", and met client operations" if scenario.clients else "")
     claim = validity_claim(EXERCISED, summary, problems)
     return run.system.with_exercise(claim, run.proofs, trace) if run.system else claim

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from chaos.trace.events import AMOUNT_MAX, Event, Trace
 from cluster.faults.effects import LinkEffect, LinkTraffic, NodeAction, NodeEffect, Pair
+from cluster.trace_codes import NoteCode
 
 FOREVER = float("inf")
 HEALTHY = LinkEffect()
@@ -42,6 +43,8 @@ class FaultInterval(Struct, frozen=True):
     period_ms: int = 0
     node_effect: NodeEffect = NodeEffect()
     action: NodeAction = NodeAction()
+    is_incomplete: bool = False
+    """Whether its injection failed. Its effects may then excuse what a checker finds, but must not be told as facts."""
 
     @property
     def on_links(self) -> bool:
@@ -72,11 +75,13 @@ class FaultInterval(Struct, frozen=True):
     def applying_ms(self) -> int:
         """How long it took to come fully into effect. It is 0 if that was quick, or if there is no heal to tell."""
         took_ms = 1000 * (self.effective_s[0] - self.since_s)
-        return round(took_ms) if SLOW_TO_APPLY_MS <= took_ms <= AMOUNT_MAX else 0
+        return round(took_ms) if SLOW_TO_APPLY_MS <= took_ms <= AMOUNT_MAX and not self.is_incomplete else 0
 
     @property
     def absence(self) -> str:
         """A name for the time in which it keeps its target from running, or "" if it does not."""
+        if self.is_incomplete:
+            return ""
         if not self.node_effect.is_down:
             return "pause" if self.suspends else ""
         return "power cut" if self.is_power_cut else self.kind or "kill"
@@ -106,7 +111,7 @@ class FaultInterval(Struct, frozen=True):
 
     def lasts_through(self, since_s: float, until_s: float) -> bool:
         """Return whether the fault was fully in effect for the whole interval."""
-        return self.effective_s[0] <= since_s and until_s <= self.effective_s[1]
+        return not self.is_incomplete and self.effective_s[0] <= since_s and until_s <= self.effective_s[1]
 
     def separates(self, one: str, other: str) -> bool:
         """Return whether the fault definitely prevents round trips between two machines."""
@@ -119,7 +124,13 @@ class FaultInterval(Struct, frozen=True):
 def fault_intervals(trace: Trace) -> tuple[FaultInterval, ...]:
     """Return every fault of the run, in order."""
     heals = {event.text("id"): event for event in reversed(trace.kind("heal"))}  # the first heal counts
-    return tuple(_fault_interval(fault, heals.get(fault.text("id"))) for fault in trace.kind("fault"))
+    incomplete = {note.text("fault") for note in trace.kind("note") if note.get("code") == NoteCode.FAULT_INCOMPLETE}
+    return tuple(
+        _fault_interval(
+            fault, heals.get(fault.text("id")), is_incomplete=fault.text("id").partition(":")[0] in incomplete
+        )
+        for fault in trace.kind("fault")
+    )
 
 
 def known_faults(trace: Trace) -> tuple[FaultInterval, ...]:
@@ -206,7 +217,7 @@ def replica_clock_drifted(trace: Trace, since_s: float, until_s: float) -> bool:
     return any(fault.touches(replica) for fault in found for replica in trace.voters)
 
 
-def _fault_interval(fault: Event, heal: Event | None) -> FaultInterval:
+def _fault_interval(fault: Event, heal: Event | None, *, is_incomplete: bool) -> FaultInterval:
     sides = fault.typed("groups", tuple[tuple[str, ...], ...])
     targets = fault.text("target").split("~" if fault.has("stream") else ",")
     nodes = [name for side in sides for name in side] or targets
@@ -230,6 +241,7 @@ def _fault_interval(fault: Event, heal: Event | None) -> FaultInterval:
         period_ms=fault.typed("period_ms", int),
         node_effect=fault.typed("node_effect", NodeEffect),
         action=fault.typed("action", NodeAction),
+        is_incomplete=is_incomplete,
     )
 
 

@@ -54,7 +54,7 @@ class Phase(Struct, frozen=True):
         links: The impaired links, by `FaultInterval.link_state`. All others are healthy.
         down: Nodes that were killed and not yet restarted.
         paused: Nodes that were paused.
-        faults: All active faults, including disk and clock faults.
+        faults: All active faults, including disk and clock faults, but not those whose injection failed.
         routes: The relays from one replica to another. All other pairs use their direct link.
     """
 
@@ -117,7 +117,7 @@ def reachability(trace: Trace) -> tuple[Phase, ...]:
     """Return consecutive phases that cover the whole trace. Call it as ``trace.derive(reachability)`` to cache it."""
     if not trace.events:
         return ()
-    intervals = {interval.fault: interval for interval in trace.derive(fault_intervals)}
+    intervals = {interval.fault: interval for interval in trace.derive(fault_intervals) if not interval.is_incomplete}
     heals: dict[Event, list[Event]] = {}
     for interval in intervals.values():
         if (end := observed_end(trace, interval)) is not None:

@@ -122,7 +122,8 @@ def _loss(trace: Trace, led: Event, successor: Event | None) -> LeaderLoss | Non
     later_roles = [event for event in trace.kind("role") if event.hlc > led.hlc]
     own_roles = (event for event in later_roles if (event.n, event.inc) == (led.n, led.inc))
     step_down = next((event for event in own_roles if event.get("role") != "leader"), None)
-    later_faults = (interval for interval in trace.derive(fault_intervals) if interval.fault.hlc > led.hlc)
+    applied = (interval for interval in trace.derive(fault_intervals) if not interval.is_incomplete)
+    later_faults = (interval for interval in applied if interval.fault.hlc > led.hlc)
     kills = (interval.fault for interval in later_faults if interval.node_effect.is_down and interval.touches(led.n))
     kill = next(kills, None)
     candidacy = None if successor is None else _candidacy(successor, later_roles)

@@ -124,15 +124,17 @@ def bands(timeline: Timeline, member_lanes: Mapping[str, int] | None = None) -> 
         label = describe_members(period.members) if is_only_members else period.label
         found.append(Band(period.start, period.end, label, first, cut, sides, links))
     for interval in timeline.trace.derive(fault_intervals):
-        if not interval.on_links or interval.link_effect == HEALTHY:
+        if interval.is_incomplete or not interval.on_links or interval.link_effect == HEALTHY:
             start = timeline.us(interval.fault)
             end = timeline.end if interval.heal is None else max(start, timeline.us(interval.heal))
             targets = " ".join(
                 target_name(timeline.trace, target) for target in interval.fault.text("target").split(",")
             )
-            process = interval.node_effect.is_down or interval.suspends
+            process = bool(interval.absence)
             sync = interval.fault.number("sync")
             detail = f"at sync {sync}" if sync > 0 else interval.fault.text("label")
+            if interval.is_incomplete:
+                detail = "failed to apply"
             label = ": ".join(filter(None, (f"{interval.kind} {targets}".strip(), detail)))
             found.append(Band(start, end, label, timeline.at(interval.fault), process=process))
     return sorted(found, key=lambda band: band.start)

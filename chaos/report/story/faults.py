@@ -34,10 +34,11 @@ def faults(trace: Trace) -> list[TimedSentence]:
         refs = [part.fault for part in fault.intervals]
         first, leader = fault.intervals[0], leader_at(trace, fault.began)
         hits_leader = first.touches(leader) or any(leader in link for link in first.links)
-        facts = [Leading(fault.began.t, leader)] if hits_leader else []
+        facts = [Leading(fault.began.t, leader)] if hits_leader and not first.is_incomplete else []
         narration.append(sentence_at(fault.began, f"{fault.text}.{applying}{unhealed}", refs, facts=facts))
     groups: list[tuple[Event, list[DescribedFault]]] = []
-    healed = [(heal, fault) for fault in described if (heal := fault.healed) and not fault.began.has("label")]
+    applied = (fault for fault in described if not fault.intervals[0].is_incomplete)
+    healed = [(heal, fault) for fault in applied if (heal := fault.healed) and not fault.began.has("label")]
     for event in trace.kind("admin"):  # these tell the end of a command or an update
         text = event.text("text")
         narration.append(sentence_at(event, f"{text[:1].upper()}{text[1:].removesuffix('.')}.", [event]))

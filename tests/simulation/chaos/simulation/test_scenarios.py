@@ -2,10 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
+import re
+
 import pytest
 
+from chaos.errors import ChaosError
+from chaos.report.pages.page_data import page_data
 from chaos.report.story.summary import explain_trace
 from chaos.scenario.schema import parse_scenario
+from chaos.simulation.backend import SimLinks, SimNodes
+from chaos.simulation.fuzz.oracles.story import Witness, check_story
 from chaos.simulation.scenarios import run_scenario
 from chaos.trace.reader import read_trace
 from tests.support.scenarios import load_scenario
@@ -38,6 +45,33 @@ def test_fault_without_a_target_is_reported(tmp_path):
     text = BROKEN_PROMISE.replace('"isolate"\ntarget = "leader"', '"cut"\nfrom = "leader"\nto = "leader"')
     result = run_scenario(parse_scenario(text, "x.toml"), out=tmp_path)
     assert any(reason.startswith("cut at 1 s could not be injected") for reason in result.reasons)
+
+
+@pytest.mark.parametrize(
+    ("fault", "backend", "method"), [("isolate", SimLinks, "impair"), ("kill", SimNodes, "set_effect")]
+)
+def test_fault_that_failed_to_apply_is_not_told_as_if_it_had_worked(fault, backend, method, tmp_path, monkeypatch):
+    async def fail(*_):
+        await asyncio.sleep(0.5)
+        raise ChaosError("the backend does not respond")
+
+    # The heal of the kill fails too, and that of the cut succeeds.
+    monkeypatch.setattr(backend, method, fail)
+    scenario, witness = parse_scenario(BROKEN_PROMISE.replace("isolate", fault), "x.toml"), Witness()
+    result = run_scenario(scenario, out=tmp_path, witness=witness)
+    trace = read_trace(tmp_path)
+    assert check_story(trace, witness) == []
+    assert result.verdict == "unknown"
+    assert {claim.name: claim.status for claim in result.claims}["exercised"] == "undecided"
+    assert not result.sometimes["link-cut"]
+    assert not result.sometimes["write-during-fault"]
+
+    story = "\n".join(sentence.text for sentence in explain_trace(trace, result.run))
+    assert "failed to apply" in story
+    assert not re.search("cut off|was killed|It took|ended after|Now ", story)
+    page = page_data(trace)
+    assert [band.label.rpartition(": ")[2] for band in page.bands] == ["failed to apply"]
+    assert page.absences.lane == []
 
 
 @pytest.mark.soak
