@@ -5,6 +5,8 @@ Times are Unix seconds, and names are sorted.
 
 from __future__ import annotations
 
+from typing import Literal
+
 from msgspec import Struct
 
 
@@ -31,6 +33,24 @@ class RingChanged(Struct, frozen=True):
     epoch: int
     owners: tuple[str, ...]
     moves: tuple[OwnerMove, ...]
+
+
+class Obstructed(Struct, frozen=True):
+    """A replica lost its shard in an epoch because it was down or paused, or could not reach or hear the leader."""
+
+    epoch: int
+    leader: str
+    replica: str
+    how: Literal["down", "paused", "reach", "hear"]
+
+
+class Judged(Struct, frozen=True):
+    """A leader began an epoch of the ring because it found another replica live, or not live."""
+
+    epoch: int
+    leader: str
+    replica: str
+    is_live: bool
 
 
 class Leading(Struct, frozen=True):
@@ -96,5 +116,15 @@ class Acknowledged(Struct, frozen=True):
 
 
 Fact = (
-    Elected | Leading | RingChanged | ReplicaStates | Disconnected | RanOn | Replaced | NoAcknowledgement | Acknowledged
+    Elected
+    | Leading
+    | RingChanged
+    | Obstructed
+    | Judged
+    | ReplicaStates
+    | Disconnected
+    | RanOn
+    | Replaced
+    | NoAcknowledgement
+    | Acknowledged
 )

@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 
 from chaos.checkers.scheduler.shards import OwnerChange, owner_changes
-from chaos.report.story.availability import obstacle
 from chaos.trace.events import Event, Trace
-from chaos.trace.facts import OwnerMove, RingChanged
+from chaos.trace.facts import Fact, Judged, Obstructed, OwnerMove, RingChanged
 from chaos.trace.nodes import node_changes
-from chaos.trace.reachability import phases_between
+from chaos.trace.reachability import phase_at, phases_between
 from chaos.trace.sentence import TimedSentence, elapsed, join_names, join_some, sentence_at
 from cluster.sharding import ring_of
-from scheduler.controllers.shards import DEAD_S
+from scheduler.controllers.shards import DEAD_S, HEALTHY_POLL_S
 from scheduler.state.tables.shards import OWNERS_MAX
 
 NAMES_MAX = 6
@@ -41,15 +41,17 @@ def shard_moves(trace: Trace) -> list[TimedSentence]:
         fact = RingChanged(event.t, event.number("epoch"), owners_of(event), moves)
         topic = f"{_whose(change)}, so jobs are now scheduled by {join_names(fact.owners)}."
         nodes = f"and with it {_describe_moves(moves)}" if moves else "but no node changed its owner"
-        text = f"{topic} {_share(event)} of the hash ring moved, {nodes}. Cause: {_cause(trace, change)}."
-        narration.append(sentence_at(event, text, [event], topic=topic, facts=[fact]))
+        cause, cause_facts = _cause(trace, change)
+        text = f"{topic} {_share(event)} of the hash ring moved, {nodes}. Cause: {cause}."
+        narration.append(sentence_at(event, text, [event], topic=topic, facts=[fact, *cause_facts]))
     return narration
 
 
 def change_label(trace: Trace, change: OwnerChange) -> str:
     """Describe a change in one short line, with the most important part first."""
     parts = [f"{_whose(change)} ({_share(change.event)})", _describe_moves(_moves(trace, change))]
-    return f"{': '.join(filter(None, parts))}. Cause: {_cause(trace, change)}"
+    cause, _ = _cause(trace, change)
+    return f"{': '.join(filter(None, parts))}. Cause: {cause}"
 
 
 def _whose(change: OwnerChange) -> str:
@@ -76,24 +78,53 @@ def _share(event: Event) -> str:
     return f"{min(max(event.number('moved_ppm'), 0), 1_000_000) / 10_000:.0f}%"
 
 
-def _loss_cause(trace: Trace, event: Event, replica: str) -> str:
-    """Return what a fault did to a replica so that it lost its shard in a `shard` event, or ""."""
+def _decided_ms(trace: Trace, event: Event) -> int:
+    """Return when the leader decided on a change. If it then lost its majority, the commit was many seconds later."""
+    is_skewed = any(fault.skews_clock and fault.touches(event.text("by")) for fault in phase_at(trace, event.ms).faults)
+    return event.ms if is_skewed or not event.has("time_ms") else min(event.ms, event.number("time_ms"))
+
+
+def _obstruction(trace: Trace, event: Event, replica: str) -> Obstructed | None:
+    """Return what a fault did to a replica so that it lost its shard in a `shard` event."""
     leader = event.text("by")
     if replica == leader:  # a leader gives up its shard for reasons of its own
-        return ""
-    phases = phases_between(trace, event.ms - round(1000 * DEAD_S), event.ms)
-    return next(filter(None, (obstacle(phase, replica, leader) for phase in reversed(phases))), "")
+        return None
+    # The leader last saw the replica `DEAD_S` ago or earlier. A fault that began more than one poll later was too late.
+    since_ms = _decided_ms(trace, event) - round(1000 * DEAD_S)
+    until_ms = since_ms + round(1000 * HEALTHY_POLL_S)
+    obstructed = partial(Obstructed, event.number("epoch"), leader, replica)
+    for phase in reversed(phases_between(trace, since_ms, until_ms)):
+        if not phase.is_running(replica):
+            return obstructed("down" if replica in phase.down else "paused")
+        if phase.is_running(leader) and not phase.connected(replica, leader):
+            return obstructed("hear" if phase.delivers(replica, leader) else "reach")
+    return None
 
 
-def _cause(trace: Trace, change: OwnerChange) -> str:
-    """Name the effect of a fault if that explains the whole change. Otherwise quote the leader's reason."""
-    leader = change.event.text("by")
-    causes = [_loss_cause(trace, change.event, replica) for replica in change.removed]
-    if not all(causes):
-        return f'the leader {leader} recorded "{change.event.text("why")}"'
-    if change.added:
-        causes.append(f"the leader {leader} found {join_names(change.added)} live")
-    return join_some(causes, NAMES_MAX)
+def _describe_obstruction(fact: Obstructed) -> str:
+    if fact.how in ("down", "paused"):
+        return f"{fact.replica} was {fact.how}"
+    return f"{fact.replica} could not {fact.how} the leader {fact.leader}"
+
+
+def _cause(trace: Trace, change: OwnerChange) -> tuple[str, list[Fact]]:
+    """Return the cause of a change, and the facts that it states.
+
+    The cause is the effect of a fault if that explains the whole change. Otherwise it quotes the leader's reason.
+    """
+    event = change.event
+    epoch, leader = event.number("epoch"), event.text("by")
+    others = [replica for replica in (*change.removed, *change.added) if replica != leader]
+    facts: list[Fact] = [Judged(epoch, leader, replica, is_live=replica in change.added) for replica in others]
+    obstructions = [fact for replica in change.removed if (fact := _obstruction(trace, event, replica))]
+    if len(obstructions) < len(change.removed):
+        return f'the leader {leader} recorded "{event.text("why")}"', facts
+    causes = [_describe_obstruction(fact) for fact in obstructions]
+    if found := [replica for replica in change.added if replica != leader]:
+        causes.append(f"the leader {leader} found {join_names(found)} live")
+    if leader in change.added:
+        causes.append(f"the leader {leader} took a shard itself")
+    return join_some(causes, NAMES_MAX), [*facts, *obstructions]
 
 
 def shard_summary(trace: Trace, since_s: float) -> str:

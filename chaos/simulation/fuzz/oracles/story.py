@@ -9,7 +9,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from dataclasses import dataclass
 from http import HTTPStatus
-from itertools import permutations
+from itertools import pairwise, permutations
 from typing import Any, Final, assert_never
 
 from chaos.report.story.summary import stated_facts
@@ -21,8 +21,10 @@ from chaos.trace.facts import (
     Disconnected,
     Elected,
     Fact,
+    Judged,
     Leading,
     NoAcknowledgement,
+    Obstructed,
     OwnerMove,
     RanOn,
     Replaced,
@@ -31,6 +33,7 @@ from chaos.trace.facts import (
 )
 from cluster.sharding import ring_of
 from raft.core.events import Role
+from scheduler.controllers.shards import DEAD_S, POLL_S
 
 SAMPLE_NS: Final = 20_000_000
 SLACK_S: Final = 0.002
@@ -50,13 +53,29 @@ class Process:
 
 
 @dataclass(frozen=True)
+class LeaderView:
+    """The wall clock of a leader, and the peers to which it replicated normally."""
+
+    wall_ms: int
+    followers: list[str]
+
+
+@dataclass(frozen=True)
 class Sample:
-    """The leader and the replicas that ran at a time, and the ordered pairs of replicas whose link was blocked."""
+    """The state of the replicas at a time.
+
+    Attributes:
+        halted: The replicas whose process existed, but did not run.
+        blocked: The ordered pairs of replicas whose link was blocked.
+        leaders: Every replica that led, even if in an old term.
+    """
 
     at_s: float
     leader: str
     running: frozenset[str]
+    halted: frozenset[str]
     blocked: frozenset[tuple[str, str]]
+    leaders: dict[str, LeaderView]
 
 
 class Witness:
@@ -77,6 +96,7 @@ class Witness:
         self.samples: list[Sample] = []
         self.acknowledged_s: dict[str, float] = {}
         self._open: dict[tuple[str, str, int], Process] = {}
+        self._decided_ms: dict[int, int] = {}
         self._due_ns = 0
 
     def watch(self, cluster: SimCluster, api: SimApi) -> None:
@@ -103,20 +123,24 @@ class Witness:
 
     def _sample_replicas(self) -> None:
         cluster, now_s = self._cluster, self._now_s()
-        replicas = cluster.live_replicas()
+        replicas, leaders = cluster.live_replicas(), {}
         for name, replica in replicas.items():
             core, store = replica.replication.driver.core, replica.state.store
             if core.role is Role.LEADER:
                 self.elected_s.setdefault((name, core.term), now_s)
+                leaders[name] = LeaderView(replica.context.wall_ms(), replica.replication.replicating_peers())
             if store.shards.epoch not in self.rings and (before := store.shards.owners_at(store.shards.epoch - 1)):
                 nodes = sorted(node for node in store.nodes.names if store.nodes.entry(node) is not None)
                 moves = (OwnerMove(n, ring_of(before).owner(n) or "", store.shards.owner(n) or "") for n in nodes)
                 self.rings[store.shards.epoch] = store.shards.owners, tuple(m for m in moves if m.source != m.target)
+                self._decided_ms[store.shards.epoch] = store.shards.history[-1].time_ms
 
         pairs = permutations((*cluster.replicas, *cluster.removable), 2)
         blocked = [pair for pair in pairs if cluster.world.network.is_blocked(*pair)]
         running = [name for name in replicas if (process := cluster.process(name)) and not process.incarnation.halted]
-        self.samples.append(Sample(now_s, cluster.leader() or "", frozenset(running), frozenset(blocked)))
+        halted = frozenset(replicas).difference(running)
+        leader = cluster.leader() or ""
+        self.samples.append(Sample(now_s, leader, frozenset(running), halted, frozenset(blocked), leaders))
 
     def _sample_nodes(self) -> None:
         now_s = self._now_s()
@@ -132,6 +156,15 @@ class Witness:
             if (node, allocation, epoch) not in self._open:
                 self._open[node, allocation, epoch] = process = Process(allocation, node, now_s)
                 self.processes.append(process)
+
+    def decided_s(self, epoch: int, leader: str) -> float | None:
+        """Return when a leader's own clock showed the time that is stored with an epoch, or None if it never did."""
+        stored_ms = self._decided_ms.get(epoch, 0)
+        led = (sample for sample in self.samples if leader in sample.leaders)
+        error_ms, at_s = min(
+            ((abs(sample.leaders[leader].wall_ms - stored_ms), sample.at_s) for sample in led), default=(0, None)
+        )
+        return at_s if error_ms <= 1000 * POLL_S else None
 
     def samples_between(self, since_s: float, until_s: float) -> list[Sample]:
         """Return the samples of a period, with its ends."""
@@ -163,6 +196,8 @@ def contradiction(fact: Fact, witness: Witness) -> str:
         case RingChanged():
             ring = witness.rings.get(fact.epoch)
             return "" if ring == (fact.owners, fact.moves) else f"the owners and moves were {ring}"
+        case Obstructed() | Judged():
+            return _wrong_cause(fact, witness)
         case Leading():
             # A fault that hits in the middle of a write is traced only afterwards.
             earlier = witness.samples_between(0, fact.at_s - 2 * SLACK_S)[-1:]
@@ -193,6 +228,35 @@ def contradiction(fact: Fact, witness: Witness) -> str:
             return "" if count == fact.writes else f"{count} were acknowledged"
         case _:
             assert_never(fact)
+
+
+def _wrong_cause(fact: Obstructed | Judged, witness: Witness) -> str:
+    decided_s = witness.decided_s(fact.epoch, fact.leader)
+    if decided_s is None:
+        return f"{fact.leader} did not lead when that was decided"
+    # The leader polls, and counts a replica as live for `DEAD_S`. So these bounds are generous.
+    samples = witness.samples_between(decided_s - 2 * DEAD_S, decided_s + POLL_S)
+    if isinstance(fact, Obstructed):
+        early = (sample for sample in samples if sample.at_s <= decided_s - DEAD_S / 2)
+        is_true = any(_is_obstructed(fact, sample) for sample in early)
+        return "" if is_true else f"that did not hold for {fact.replica} when the leader began to miss it"
+    views = [(sample.at_s, sample.leaders[fact.leader]) for sample in samples if fact.leader in sample.leaders]
+    if fact.is_live:
+        return "" if any(fact.replica in view.followers for _, view in views) else f"{fact.replica} did not follow it"
+    missed_s = sum(end_s - at_s for (at_s, view), (end_s, _) in pairwise(views) if fact.replica not in view.followers)
+    return "" if missed_s >= DEAD_S / 2 else f"it had missed {fact.replica} for only {missed_s:.3f} s"
+
+
+def _is_obstructed(fact: Obstructed, sample: Sample) -> bool:
+    match fact.how:
+        case "down":  # a machine without power halts its process
+            return fact.replica not in sample.running
+        case "paused":
+            return fact.replica in sample.halted
+        case "reach":
+            return (fact.replica, fact.leader) in sample.blocked
+        case "hear":
+            return (fact.leader, fact.replica) in sample.blocked and (fact.replica, fact.leader) not in sample.blocked
 
 
 def _wrong_nodes(fact: RanOn, witness: Witness) -> str:

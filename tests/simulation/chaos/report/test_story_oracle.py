@@ -7,6 +7,7 @@ from typing import get_args
 import pytest
 from msgspec.structs import replace
 
+from chaos.report.story import shards
 from chaos.report.story.summary import stated_facts
 from chaos.scenario.schema import parse_scenario
 from chaos.simulation.fuzz.oracles.story import Witness, check_story, contradiction
@@ -46,6 +47,8 @@ LIES = {
     facts.Elected: lambda fact: replace(fact, term=fact.term + 5),
     facts.Leading: lambda fact: replace(fact, replica="n9"),
     facts.RingChanged: lambda fact: replace(fact, moves=(*fact.moves, facts.OwnerMove("a9", "n1", "n2"))),
+    facts.Obstructed: lambda fact: replace(fact, how="down"),
+    facts.Judged: lambda fact: replace(fact, leader=fact.replica),
     facts.ReplicaStates: lambda fact: replace(fact, stopped=fact.running),
     facts.Disconnected: lambda fact: replace(fact, since_s=fact.until_s + 0.2, until_s=fact.until_s + 0.4),
     facts.RanOn: lambda fact: replace(fact, nodes=(*fact.nodes, "a9")),
@@ -81,6 +84,22 @@ def test_story_of_a_trace_that_lacks_events_fails(split: tuple[Trace, Witness], 
 def test_story_that_calls_every_second_copy_a_move_fails(split, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("chaos.report.story.workloads.has_moved", lambda older, newer: True)
     assert any(" moved from " in failure.detail for failure in check_story(*split))
+
+
+@pytest.mark.parametrize("how", ["down", "paused", "hear"])
+def test_story_with_a_wrong_cause_for_a_lost_shard_fails(split, how: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    obstruction = shards._obstruction
+    monkeypatch.setattr(shards, "_obstruction", lambda *args: replace(obstruction(*args), how=how))
+    (failure,) = check_story(*split)
+    assert "lost its shard" in failure.detail
+
+
+def test_wrong_statement_about_which_replicas_were_live_is_contradicted(split: tuple[Trace, Witness]) -> None:
+    trace, witness = split
+    lost = next(fact for fact, _ in stated_facts(trace) if isinstance(fact, facts.Judged))
+    (follower,) = {"n1", "n2", "n3"} - {lost.leader, lost.replica}
+    assert contradiction(replace(lost, replica=follower), witness)
+    assert contradiction(replace(lost, is_live=True), witness)
 
 
 @pytest.mark.parametrize("seed", sample(range(40), in_ci=[2], in_gate=[]))

@@ -7,8 +7,8 @@ import pytest
 from chaos.report.pages.page_data import page_data
 from chaos.report.story.shards import shard_moves, shard_summary
 from cluster.sharding import Ring
-from testbed.traces.faults import KILLED
-from testbed.traces.view_runs import SyntheticRun
+from testbed.traces.faults import KILLED, PAUSED
+from testbed.traces.view_runs import START_MS, SyntheticRun
 
 ALL, REST = ["n1", "n2", "n3"], ["n1", "n2"]
 ON_N3, REMOVED, LATE = [node for number in range(50) if Ring(ALL).owner(node := f"a{number}") == "n3"][:3]
@@ -41,6 +41,33 @@ def test_each_change_is_told_once_with_its_share_its_nodes_and_its_cause(is_kill
         f"33% of the hash ring moved, and with it {ON_N3} from {HEIR} to n3. Cause: the leader n1 found n3 live.",
     ]
     assert shard_summary(made.trace(), since_s=0) == "n3 lost its shard to n1 and n2 for 10.0 s."
+    assert shard_summary(made.trace(), since_s=START_MS / 1000 + 3) == "", "the loss belongs to an earlier run"
+
+
+@pytest.mark.parametrize(("links", "verb"), [("n3~n1", "reach"), ("n1~n3", "hear")])
+def test_cause_names_the_direction_that_failed(links: str, verb: str) -> None:
+    made = ring_changes().fault(500, 5000, "cut", links)
+    assert shard_moves(made.trace())[0].sentence.text.endswith(f"Cause: n3 could not {verb} the leader n1.")
+
+
+def test_leader_gives_up_and_takes_a_shard_for_its_own_reasons() -> None:
+    made = ring_changes().fault(18_500, 19_500, "pause", target="n1", **PAUSED)
+    made.at(20_000, "n1", "shard", by="n1", index=50, epoch=4, owners=["n2", "n3"], why="n1 leads")
+    made.at(30_000, "n1", "shard", by="n1", index=60, epoch=5, owners=ALL, why="n1 live")
+    causes = [told.sentence.text.partition("Cause: ")[2] for told in shard_moves(made.trace())[2:]]
+    assert causes == ['the leader n1 recorded "n1 leads".', "the leader n1 took a shard itself."]
+
+
+def test_fault_that_began_after_the_leader_last_saw_the_replica_is_not_the_cause() -> None:
+    made = ring_changes().fault(1990, 5000, "kill", target="n3", **KILLED)
+    assert shard_moves(made.trace())[0].sentence.text.endswith('Cause: the leader n1 recorded "n3 not live".')
+
+
+def test_cause_is_sought_before_the_decision_and_not_before_its_late_commit() -> None:
+    made = ring_changes().fault(14_000, 16_000, "pause", target="n3", **PAUSED)
+    made.fault(18_000, 21_000, "kill", target="n3", **KILLED)
+    made.at(20_000, "n1", "shard", by="n1", index=50, epoch=4, owners=REST, time_ms=START_MS + 15_500)
+    assert shard_moves(made.trace())[-1].sentence.text.endswith("Cause: n3 was paused.")
 
 
 def test_timeline_has_a_lane_for_the_ring_only_if_it_changed() -> None:
