@@ -14,7 +14,7 @@ from chaos.history.client_operations import measured_operations
 from chaos.history.jepsen import Verdict
 from chaos.scenario.client_metrics import client_metrics
 from chaos.scenario.recovery import Recovery, last_heal_ms, measure_recovery
-from chaos.trace.attempts import Attempt, attempts, gap_ms, overlap_candidates, overlap_ms, placed_attempts, successions
+from chaos.trace.attempts import Attempt, attempts, gap_ms, overlap_candidates, overlap_ms, placed_attempts, relocations
 from chaos.trace.events import Event, Trace
 from chaos.trace.faults import ROUNDING_S, fault_intervals
 from chaos.trace.http_requests import http_requests
@@ -261,11 +261,8 @@ def replacements(trace: Trace, run: str) -> list[tuple[Attempt, Attempt]]:
     start = _start_ms(trace, run)
     return [
         (older, newer)
-        for older, newer in successions(trace)
-        if _belongs_to_run(older.allocation, run)
-        and start is not None
-        and newer.start_ms >= start
-        and older.node != newer.node
+        for older, newer in trace.derive(relocations)
+        if _belongs_to_run(older.allocation, run) and start is not None and newer.start_ms >= start
     ]
 
 

@@ -128,14 +128,8 @@ def placed_attempts(trace: Trace) -> list[tuple[Event, Event | None]]:
     return [(bind, starts.get(key)) for key, bind in binds.items()]
 
 
-def successions(trace: Trace) -> list[tuple[Attempt, Attempt]]:
-    """Return consecutive pairs of attempts of the same allocation, ordered by the later start."""
-    pairs = [pair for found in attempts(trace).values() for pair in pairwise(found)]
-    return sorted(pairs, key=lambda pair: pair[1].started.hlc)
-
-
 def overlap_candidates(trace: Trace) -> list[tuple[Attempt, Attempt]]:
-    """Return `successions`, plus each attempt paired with the last-ending earlier attempt that overlaps it."""
+    """Pair each attempt with the previous one of its allocation, and with the last-ending one that overlaps it."""
     pairs = []
     for found in attempts(trace).values():
         longest = found[0]
@@ -150,8 +144,8 @@ def overlap_candidates(trace: Trace) -> list[tuple[Attempt, Attempt]]:
 def relocations(trace: Trace) -> list[tuple[Attempt, Attempt]]:
     """Return each attempt that started on another node than the allocation's main copy, paired with that copy.
 
-    The main copy is the earlier attempt that ran last. Unlike in `successions`, a second copy that was stopped again,
-    as by a merge, is not what the next attempt replaces.
+    The main copy is the earlier attempt that ran last. A second copy that was stopped again, as by a merge, is not what
+    the next attempt replaces.
     """
     pairs = []
     for history in attempts(trace).values():

@@ -10,7 +10,7 @@ from chaos.faults.descriptions import described_faults, leader_at
 from chaos.report.story.faults import majority_contact
 from chaos.trace.events import Event, Trace
 from chaos.trace.facts import Disconnected, NoAcknowledgement
-from chaos.trace.outages import Outage, outages, outages_by_side
+from chaos.trace.outages import IDLE_MS, Outage, outages, outages_by_side
 from chaos.trace.reachability import Phase, failed_direction, phase_at, phases_between, reachability
 from chaos.trace.sentence import TimedSentence, duration, elapsed, join_names, join_some, pluralise, sentence_at
 from chaos.trace.writes import Write, measured_writes, percentile_ms
@@ -185,13 +185,20 @@ def _recovery(trace: Trace, outage: Outage) -> str:
     elected = [event for event in trace.derive(leaders) if outage.began.hlc < event.hlc < end.hlc]
     after = [f"{elapsed(max(heals, key=lambda heal: heal.hlc), end)} after a fault ended"] if heals else []
     after += [f"{elapsed(event, end)} after {event.n} became leader" for event in elected[-1:]]
-    text = f"Recovery: writes resumed after {duration(outage.duration_ms)}{', ' if after else ''}{' and '.join(after)}"
+    text = f"Recovery: writes resumed after {_time_to_recover(outage, end)}{', ' if after else ''}{' and '.join(after)}"
     if not heals and phase_at(trace, end.ms).faults:
         text += ", with the fault still in place"
     notes = [note for growth in trace.derive(timeout_growths) for note in growth.notes]
     if raised := [note.number("timeout_ms") for note in notes if outage.began.hlc < note.hlc < end.hlc]:
         text += f". The election timeout had grown to {max(raised)} ms"
     return f"{text}."
+
+
+def _time_to_recover(outage: Outage, resumed: Event) -> str:
+    """Return the length of an outage, or a range if the next acknowledgement came long after its last failure."""
+    if resumed.ms - outage.until_ms <= IDLE_MS:
+        return duration(outage.duration_ms)
+    return f"{duration(outage.duration_ms)} to {elapsed(outage.began, resumed)}"
 
 
 def partial_outages(trace: Trace) -> list[Outage]:
@@ -229,7 +236,7 @@ def side_outages(trace: Trace) -> list[TimedSentence]:
         topic = f"outage of {clients}: {[cause.text for cause in causes]}" if outage.resumed else ""
         narration.append(sentence_at(start, text, refs, rank=3, topic=topic, lasted_ms=lasted_ms))
         if outage.resumed:
-            text = f"Recovery: {clients} could write again after {duration(outage.duration_ms)}."
+            text = f"Recovery: {clients} could write again after {_time_to_recover(outage, outage.resumed)}."
             narration.append(
                 sentence_at(outage.resumed, text, [outage.resumed], rank=3, topic=f"recovery of {clients}")
             )
@@ -245,7 +252,7 @@ def _side_causes(trace: Trace, outage: Outage) -> list[Cause]:
         until_ms = min(phase.until_ms, outage.until_ms)
         leader = next((event.n for event in reversed(trace.derive(leaders)) if event.ms < until_ms), "")
         for replica in sorted({write.replica for write in outage.writes if write.replica and write.sent.ms < until_ms}):
-            if text := obstacle(phase, replica, leader):
+            if text := _obstacle(phase, replica, leader):
                 causes.append(Cause(text, (phase.began,)))
             elif any(outage.began.hlc < info.first_hlc < outage.ended.hlc for info in trace.incarnations_of(replica)):
                 causes.append(Cause(f"{replica} was down", (outage.began,)))
@@ -254,7 +261,7 @@ def _side_causes(trace: Trace, outage: Outage) -> list[Cause]:
     return list({cause.text: cause for cause in causes}.values())
 
 
-def obstacle(phase: Phase, replica: str, leader: str) -> str:
+def _obstacle(phase: Phase, replica: str, leader: str) -> str:
     """Return what kept a replica from following the leader and serving writes, or ""."""
     if not phase.is_running(replica):
         return f"{replica} was {'down' if replica in phase.down else 'paused'}"

@@ -13,7 +13,7 @@ from chaos.trace.events import Event, Trace
 from chaos.trace.facts import RanOn
 from chaos.trace.provisional import is_provisional_ack, log_position, merge_decisions
 from chaos.trace.sentence import TimedSentence, duration, elapsed, join_names, join_some, pluralise, sentence_at
-from chaos.trace.writes import writes
+from chaos.trace.writes import write_results, writes
 from scheduler.model.provisional import is_provisional, origin_replica
 
 SUBJECTS_MAX = 4
@@ -181,13 +181,11 @@ def durable_kind(trace: Trace) -> str:
 
 def provisional_summary(trace: Trace, since_s: float) -> str:
     """Count the provisional acknowledgements and merge decisions since a Unix time. Return "" if there were none."""
-    acks = {
-        write.sent.text("id")
-        for write in trace.derive(writes)
-        if write.ended is not None and write.sent.t >= since_s and is_provisional_ack(write.ended)
-    }
+    results = write_results(write for write in trace.derive(writes) if write.sent.t >= since_s)
+    acks = {request for request, result in results.items() if is_provisional_ack(result)}
     edits = [event for event in trace.kind("provisional") if event.get("do") == "edit" and event.t >= since_s]
-    acks |= {edit.text("request_id") for edit in edits}  # the requests of clients that write no trace
+    # A fork's edit stands in only for a request without a trace, because its response may never have arrived.
+    acks |= {edit.text("request_id") for edit in edits} - results.keys()
     decisions = [event for event in trace.derive(merge_decisions) if event.t >= since_s]
     told = [f"{pluralise(len(acks), 'write was', 'writes were')} acknowledged only provisionally."] if acks else []
     return " ".join(told + ([f"Merge: {_count(decisions)}."] if decisions else []))

@@ -17,7 +17,7 @@ from chaos.checkers.raft.elections import TermMonotonic
 from chaos.checkers.scheduler.placement import capacity, one_bind_per_attempt
 from chaos.report.story import workloads
 from chaos.scenario.metrics import metrics, sometimes
-from chaos.trace.attempts import attempts, gap_ms, overlap_ms, successions
+from chaos.trace.attempts import attempts, gap_ms, overlap_ms, relocations
 from chaos.trace.events import Event, Trace
 from cluster.trace_codes import NoteCode
 from testbed.traces.faults import KILLED
@@ -56,7 +56,7 @@ fencing = RuleChecker(Fencing)
 
 def test_consecutive_attempts_have_a_gap_and_no_violation():
     trace = Run().start(10, "a1", 5).end(100, "a1", 5).start(250, "a2", 9).trace
-    ((older, newer),) = successions(trace)
+    ((older, newer),) = relocations(trace)
     assert (overlap_ms(older, newer), gap_ms(older, newer)) == (0, 150)
     found = at_most_one_process(trace)
     assert (found.ok, found.checked) == (True, 1)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from chaos.report.story.headlines import headlines
+from chaos.report.story.provisional import provisional_summary
 from chaos.report.story.summary import explain_trace
 from chaos.scenario.metrics import metrics
 from chaos.verdict.stalls import PERIODS_MAX, StallMeter, describe_stall
@@ -31,6 +32,31 @@ def test_response_that_never_reached_its_client_is_no_acknowledgement() -> None:
         made.at(400, "n1", "op", ph=phase, id="r.n1.1", op="submit", client="api-n1")
     assert metrics(made.trace(), "r")["acked"] == 1
     assert "3 writes were sent: 1 acknowledged, 0 rejected, 2 with an unknown outcome." in story(made)
+
+
+def test_provisional_edit_whose_response_was_lost_is_not_counted_as_acknowledged() -> None:
+    made = loaded()
+    made.write(200, 50, "n1", "info", id="r.n1.1")
+    for request in ("r.n1.1", "untraced"):
+        made.at(210, "n1", "provisional", do="edit", request_id=request)
+    assert provisional_summary(made.trace(), since_s=0) == "1 write was acknowledged only provisionally."
+
+
+def test_recovery_that_no_write_observed_is_told_as_a_range() -> None:
+    made = loaded()
+    made.write(1000, 3000, "n1", "info", id="r.n1.1")
+    made.write(21_000, 5, "n1", id="r.n1.2")
+    assert "Recovery: writes resumed after 3.0 s to 20.0 s." in story(made)
+
+
+def test_restart_after_an_evicted_second_copy_is_no_replacement() -> None:
+    made = loaded()
+    for node, epoch, since_ms, until_ms in (("a1", 5, 200, 4000), ("a2", 6, 1000, 2000), ("a1", 7, 5000, 6000)):
+        made.at(since_ms, node, "run", do="start", allocation="default/r-0.0", epoch=epoch)
+        made.at(until_ms, node, "run", do="exit", allocation="default/r-0.0", epoch=epoch)
+    assert "kept running on a1, but got a second copy on a2" in story(made)
+    assert " moved " not in story(made)
+    assert metrics(made.trace(), "r")["replaced"] == 1
 
 
 @pytest.mark.parametrize("stalled_from_s", [1, 7])
