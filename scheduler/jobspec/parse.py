@@ -205,7 +205,7 @@ def validation_error(message: str, value: object) -> JobFileError:
         field = unknown.group(1)
         full = f"{shown}.{field}" if path else field
         hint = _unknown_field_hint(field, path)
-        if isinstance(value, dict) and value.keys() & {"at", "system", "lesson"}:
+        if isinstance(value, dict) and any(key in value for key in ("at", "system", "lesson")):
             hint = "this looks like a chaos scenario; run it with `skerry chaos run FILE`"
         return JobFileError(f"{full} is not a job field", hint=hint, field=full)
     if missing := _MISSING.match(text):

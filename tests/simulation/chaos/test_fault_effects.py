@@ -466,7 +466,7 @@ async def messages_arrive_in_later_terms(lab: Lab) -> None:
 
 async def power_fails_in_writes(lab: Lab) -> None:
     await windows_are_hit(lab, "replicas", 10, "power-lost-before-sync", "power-lost-after-sync", "power-lost-at-vote")
-    await windows_are_hit(lab, "agent:a1", 5, "power-lost-at-node-sync")
+    await windows_are_hit(lab, "agent:a1", 15, "power-lost-at-node-sync")
 
 
 async def requests_lose_their_responses(lab: Lab) -> None:

@@ -117,7 +117,7 @@ def test_nothing_is_placed_on_a_node_whose_lease_has_expired(
     with apply_mutations(mutations):
         start_fenced_service(cluster)
         cut(cluster, "a1")
-        cluster.world.run_for(4.5 if is_stale else 2.7)
+        cluster.world.run_for(4.5 if is_stale else 2.9)  # a lease that was renewed just before the cut is about to end
         cluster.submit("late", *IDLE, nodeSelector={"skerry/node": "a1"})
         cluster.world.run_for(6.5)
     assert ("default/late.0" in traced(cluster, "place", "allocation")) == is_stale
