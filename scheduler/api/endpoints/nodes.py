@@ -22,6 +22,7 @@ from scheduler.api.common import (
     read_page,
     session_holders,
 )
+from scheduler.api.security.access import hide_others
 from scheduler.controllers.migration import best_target
 from scheduler.errors import AllocationNotFound, CommandRejected, LabelReserved, NodeNotFound
 from scheduler.explain.reasons import TAINT_REMEDIES
@@ -279,9 +280,8 @@ class MigrationHandlers:
             statuses = await self._services.replica_statuses()
             moving = found[-1].allocation
             progress = next((row.progress[moving] for row in statuses if moving in row.progress), "")
-        return MigrationList(
-            index=index, migrations=[_migration(migration) for migration in found[::-1]], progress=progress
-        )
+        migrations = hide_others(call.caller, state.store, [_migration(migration) for migration in found[::-1]])
+        return MigrationList(index=index, migrations=migrations, progress=progress)
 
 
 def _migration(migration: Migration) -> MigrationSummary:

@@ -34,7 +34,7 @@ HIDDEN = "(another namespace)"
 _WORKLOAD_PERMISSIONS = frozenset(
     {Permission.HOST_NETWORK, Permission.HOST_PATHS, Permission.REALTIME, Permission.SECRETS}
 )
-_PROSE_KEYS = frozenset({"reason", "why", "change", "hint"})
+_PROSE_KEYS = frozenset({"reason", "why", "change", "hint", "error"})
 _QUALIFIED_NAME = re.compile(r"(?<![\w./-])(([a-z0-9-]+)/[a-z0-9-]+)(\.\d+)?")
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from msgspec.structs import replace
@@ -12,11 +13,12 @@ from msgspec.structs import replace
 from cluster.auth import Access, Authorizer, Caller, Scope
 from cluster.errors import Forbidden, TooManyRequests, Unauthorized
 from scheduler.api.common import Services
+from scheduler.api.endpoints.nodes import MigrationHandlers
 from scheduler.api.security import tokens
 from scheduler.api.security.access import HIDDEN, admitted_job, check_existing_job, hide_others
 from scheduler.api.security.tokens import CreateTokenRequest, StoredTokens, TokenHandlers
 from scheduler.fsm import FSM
-from scheduler.model.commands import ApiToken, CreateApiToken, RevokeApiToken
+from scheduler.model.commands import AbortMigration, ApiToken, CreateApiToken, Migrate, RevokeApiToken
 from scheduler.model.responses.tokens import TokenCreatedResponse
 from scheduler.replication.proposals import Applied
 from tests.support.api_calls import api_call
@@ -165,3 +167,16 @@ def test_explanations_do_not_name_allocations_of_jobs_that_are_gone() -> None:
     why = "it was preempted by bank/payroll.0, and spoke http/1.1"
     hidden = hide_others(Caller(namespaces=("shop",)), SchedulerWorld().state.store, {"why": why})
     assert hidden == {"why": f"it was preempted by {HIDDEN}, and spoke http/1.1"}
+
+
+async def test_migrations_do_not_name_the_job_of_another_namespace_that_they_made_room_for() -> None:
+    world, web = SchedulerWorld("a1", "a2"), "default/web.0"
+    world.submit(job())
+    world.plan(world.at(web, "a1"))
+    world.runs(web)
+    world.apply(Migrate(web, world.formatted(web).epoch, "a2", "to make room for bank/payroll.0", world.now_ms))
+    world.apply(AbortMigration(world.state.index, "bank/payroll.0 is no longer pending", world.now_ms))
+    handlers = MigrationHandlers(Mock(state=world.state, read_barrier=AsyncMock()))
+    call = api_call(path={"namespace": "default", "name": "web"}, caller=Caller(namespaces=("default",)))
+    [migration] = (await handlers.ls(call)).migrations
+    assert (migration.reason, migration.error) == (f"to make room for {HIDDEN}", f"{HIDDEN} is no longer pending")
