@@ -126,6 +126,11 @@ def markdown(scores: Sequence[MutationScore], before: str = "") -> str:
     return "\n".join([*head, *[row for _, row in sorted(rows.items())]])
 
 
+def measured(document: str) -> list[str]:
+    """Return the mutations that had a campaign. Most others need a fixed plan, and would use up `SEEDS_MAX`."""
+    return [found[1] for found in _ROW.finditer(document) if found[1] in MUTATIONS and "not measured" not in found[0]]
+
+
 @click.command()
 @click.argument("names", nargs=-1, metavar="[MUTATION]...", type=click.Choice(sorted(MUTATIONS)))
 @click.option(
@@ -142,12 +147,12 @@ def markdown(scores: Sequence[MutationScore], before: str = "") -> str:
     help="Fuzz campaigns per mutation.",
 )
 def main(names: tuple[str, ...], docs: Path, starts: int) -> None:
-    """Measure the named mutations, or all of them.
+    """Measure the named mutations, or those that the table has a figure for.
 
     Exits 1 if a mutation is missed, or if its seed also fails without it.
     """
     scores = []
-    for name in names or sorted(MUTATIONS):
+    for name in names or measured(docs.read_text(encoding="utf-8")):
         scores += score_mutations([name], runner, progress, STARTS[:starts])
         # A full measurement takes hours, so every row is saved at once.
         rewrite_table(docs, "sim breaks", markdown(scores, docs.read_text(encoding="utf-8")))

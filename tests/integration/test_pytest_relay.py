@@ -155,7 +155,8 @@ def test_check_for_an_open_port_causes_no_warning(relay):
 
 def test_reset_connection_is_not_mistaken_for_the_next_one_from_its_port(relay, command):
     lookups = HeldLookups(relay)
-    with socket.create_connection(relay.address) as first:
+    # Only a port that was bound is not shared with other connections, so that it can be bound again.
+    with socket.create_connection(relay.address, source_address=(relay.address.host, 0)) as first:
         source = first.getsockname()
         first.sendall(b"FLUSHALL")
         first.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))

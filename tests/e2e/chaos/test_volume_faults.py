@@ -106,7 +106,7 @@ def test_effect_of_each_fault_matches_its_evidence(cluster: IsolatedCluster, tmp
         step("bit-rot", "rot") + 'files = "first"',
         step("wipe", "wiped+job:pod"),
     )
-    result = run(cluster, scenario(tmp_path, jobs, *steps), tmp_path)
+    result = run(cluster, scenario(tmp_path, jobs, *steps), tmp_path, "--verbose")
 
     assert result.verdict == "pass", result.reasons
     assert findings(result, "cut") == [";", "first log; aaaa"]
@@ -159,7 +159,7 @@ def test_faults_outlast_a_crash_loop_a_hung_disk_and_the_agent(tmp_path: Path) -
         step("power", "hung", 25),
     )
     with isolated_cluster(tmp_path, agents=2) as cluster:
-        result = run(cluster, scenario(tmp_path, jobs, *steps, duration_s=26), tmp_path)
+        result = run(cluster, scenario(tmp_path, jobs, *steps, duration_s=26), tmp_path, "--verbose")
     assert result.verdict == "pass", result.reasons
     assert set(findings(result, "full")[1:]) == {"first log; aaaa"}
     assert "hung.0: /data/log lost" in text_of(result, "printed.txt")
@@ -183,7 +183,7 @@ def test_compose_volumes_are_reached_but_the_layer_is_not(tmp_path: Path) -> Non
     steps = (step("power", "named+job:anonymous+job:declared"), step("power", "layer"), step("wipe", "named", 4))
     file = scenario(tmp_path, [{"services": services, "volumes": {"named": {}}}], *steps, duration_s=5)
     with cluster_with_images(tmp_path, {"library/app:1": image}) as cluster:
-        result = run(cluster, file, tmp_path)
+        result = run(cluster, file, tmp_path, "--verbose")
     assert result.verdict == "unknown"
     assert "for layer.0: it did not reach /tmp/log;" in result.reasons[0]
     assert text_of(result, "printed.txt").count(".0: /data/log lost") == 3

@@ -1,7 +1,7 @@
 """In simulated clusters, each mutation is caught by its checker, and the same seed is clean without it.
 
 This covers a sample, most of it only in `make soak`. In CI, forged traces show that each checker can fail.
-To run all mutations: ``python -m tools.mutation_score --docs docs/reference/mutations.md``.
+To run the whole campaign: ``python -m tools.mutation_score --docs docs/reference/mutations.md``.
 """
 
 from __future__ import annotations

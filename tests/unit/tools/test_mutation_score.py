@@ -30,3 +30,12 @@ def test_mutation_score_is_written_to_a_document(tmp_path, monkeypatch, failing,
     assert (lines[0], lines[-1], len(lines)) == ("before", "after", 7)
     assert lines[4].startswith("| `plan-not-rechecked` |")
     assert row in lines[4]
+
+
+def test_only_mutations_with_a_figure_are_measured_by_default():
+    rows = [
+        "| `apply-twice` | | | 1 | 1 |",
+        "| `rollback-to-previous` | | | not measured | 0 |",
+        "| `gone` | | | 1 | 1 |",
+    ]
+    assert mutation_score.measured("\n".join(rows)) == ["apply-twice"]
