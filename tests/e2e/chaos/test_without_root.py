@@ -126,9 +126,9 @@ def test_only_the_faults_that_need_a_loop_device_are_refused(home: Path) -> None
     (home / "app.yaml").write_text(JOB.replace("[ticker]", '[sh, -c, "echo 1 >/data/ready; sleep 600"]'))
     (home / "plain.toml").write_text(SCENARIO.replace('"kill"', '"wipe"').replace('"pause"', '"bit-rot"'))
     (home / "loop.toml").write_text(SCENARIO.replace('"kill"', '"power"'))
-    code, output = run(home, "chaos", "run", "plain.toml")
+    code, output = run(home, "chaos", "run", "plain.toml", "--verbose")
     assert (code, "were erased" in output, "was flipped" in output) == (0, True, True), output
-    code, output = run(home, "chaos", "run", "loop.toml")
+    code, output = run(home, "chaos", "run", "loop.toml", "--verbose")
     assert (code, "loop devices" in output, "deploying" in output) == (2, True, False), output
 
 
