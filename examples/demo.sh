@@ -52,7 +52,8 @@ experiment() { # experiment SCENARIO SEED
     find_output "^  $name = ([0-9]+)$"
     metric[$name]=${BASH_REMATCH[1]}
   done
-  say "A new leader was elected in ${metric[elect_ms]} ms. Writes paused for ${metric[unavailable_ms]} ms."
+  say "A new leader was elected in ${metric[elect_ms]} ms."
+  [ "${metric[unavailable_ms]}" = 0 ] || say "No client could write for ${metric[unavailable_ms]} ms."
   say "${metric[acked]} writes were acknowledged, and ${metric[acked_lost]} of them were lost."
   say "${metric[placed_during_fault]} allocations were placed and started during the fault. Verdict: pass."
 }

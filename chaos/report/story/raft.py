@@ -163,9 +163,9 @@ def overwritten_entries(trace: Trace) -> list[TimedSentence]:
         if before is None or event.number("snapshot") >= 0 or not 0 < first <= before.number("index"):
             continue
         last = before.number("index")
-        entries = f"entry {first}" if first == last else f"entries {first} to {last}"
+        entries, others = (f"entry {first}", "that") if first == last else (f"entries {first} to {last}", "those")
         text = (
-            f"{event.n} replaced {entries} of term {before.number('last_term')} with those of the leader of term "
+            f"{event.n} replaced {entries} of term {before.number('last_term')} with {others} of the leader of term "
             f"{event.number('term')} (only committed entries are guaranteed to survive)."
         )
         narration.append(sentence_at(event, text, [before, event]))

@@ -71,8 +71,31 @@ def describe_violation(trace: Trace, run: str, history: Verdict | None) -> str:
     times += [f"{elapsed(at, fault.began)} before {fault.name}" for fault in later[:1]]
     parts = [text, f"The first came {join_names(times)}." if times else ""]
     if _active_faults(trace, at):
-        parts += [_situation(trace, run, first.client, at), _exchanges(trace, run, [first])]
+        parts += _circumstances(trace, run, first, operations)
     return " ".join(filter(None, parts))
+
+
+def _circumstances(trace: Trace, run: str, first: ClientOperation, affected: Sequence[ClientOperation]) -> list[str]:
+    """Describe the member of the first affected operation, from the earliest one that the faults covered completely.
+
+    While a cut is being applied, data still crosses it. That would read as a contradiction, or as the cause.
+    """
+    faults = _active_faults(trace, _moment(first))
+    effective_s = max(fault.effective_s[0] for fault in faults)
+    covered = [
+        operation
+        for operation in affected
+        if operation.client == first.client
+        and operation.sent.t >= effective_s
+        and _active_faults(trace, _moment(operation)) == faults
+    ]
+    if not covered:
+        return [_situation(trace, run, first.client, _moment(first))]
+    shown = min(covered, key=lambda operation: _moment(operation).hlc)
+    situation = _situation(trace, run, first.client, _moment(shown))
+    if situation and shown is not first:
+        situation = f"During a later one, {situation}"
+    return [situation, _exchanges(trace, run, [shown])]
 
 
 def _moment(operation: ClientOperation) -> Event:

@@ -18,6 +18,7 @@ from chaos.report.pages.report import Report
 from chaos.report.pages.timeline import timeline_of
 from chaos.report.story.headlines import headlines
 from chaos.report.story.summary import explain_trace
+from chaos.report.story.violation import describe_violation
 from chaos.scenario.metrics import metrics
 from chaos.scenario.results import RunResult
 from chaos.trace.events import Event, Trace
@@ -330,14 +331,14 @@ def packet(sent_ms: int, received_ms: int | None, kind: str = "data", **fields) 
     return Packet("db.1", "db.0", unix_us(sent_ms), received_us, kind, fate, "tcp", 80, sent_ms, 1, **fields)
 
 
-def isolated_leader(monkeypatch, packets: list[Packet], gap_ms: tuple[int, ...] = ()) -> SyntheticRun:
+def isolated_leader(monkeypatch, packets: list[Packet], gap_ms: tuple[int, ...] = (), **healed) -> SyntheticRun:
     gaps = (Gap("db.0", *map(unix_us, gap_ms), "overflow"),) if gap_ms else ()
     traffic = Traffic(
         CaptureInfo(unix_us(0), unix_us(9000), gaps=gaps, has_payloads=True), [packet(500, 501), *packets]
     )
     monkeypatch.setattr("chaos.trace.packets.links.traffic_of", lambda trace: traffic)
     made = system()
-    fault(made, "isolate", "r/db.0", on_links("r/db.0=r/db.1 r/db.0~r/db.2", "workload_links"), {})
+    fault(made, "isolate", "r/db.0", on_links("r/db.0=r/db.1 r/db.0~r/db.2", "workload_links"), healed)
     write(made, 8000, 5, 1)
     return made
 
@@ -382,6 +383,17 @@ def test_story_and_plots_show_every_affected_operation(monkeypatch, packets, gap
     assert (page.count("mark bad"), page.count("mark good")) == (3, 2)
     for expected in ("The first came during the isolate fault", "<h3>Latency", "<h3>Throughput"):
         assert expected in page
+
+
+@pytest.mark.parametrize("affected", [(0,), (0, 1)])
+def test_data_that_crossed_a_cut_while_it_was_being_applied_is_not_told_as_the_cause(monkeypatch, affected):
+    made = isolated_leader(monkeypatch, [packet(1501, 1502)], whole_ms=1200, healing_ms=0)
+    for ms in (1500, 2500):
+        write(made, ms, 5, 0)
+    text = describe_violation(made.trace(), "r", Verdict(False, "set", "Lost.", affected=affected))
+    assert "was cut off from db.1" in text
+    assert "received data" not in text
+    assert ("During a later one" in text) == ("it answered on its own" in text) == (len(affected) == 2)
 
 
 @pytest.mark.parametrize(("target", "has_background"), [("r/db.0", True), ("n1", False)])
