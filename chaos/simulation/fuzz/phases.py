@@ -247,6 +247,7 @@ class Phases:
         if problem:
             return problem
         state = views[0].state
+        self._clients.note_applied_again(state)
         checks: list[Callable[[], str]] = [
             lambda: convergence.check_forks_merged(views),
             lambda: convergence.check_sessions([*views, *cluster.views(left)], agents),

@@ -23,6 +23,7 @@ from chaos.simulation.fuzz.plan import FailoverProbe
 from chaos.simulation.fuzz.workloads.generator import CLIENT_TIMEOUT_MS, PASSWORD, Call, qualified_name
 from chaos.simulation.fuzz.workloads.job_fields import CONFIG_KEY
 from chaos.simulation.profile import EVICTING_TAINT, SPECIAL_TAINT
+from scheduler.fsm import FSM
 from scheduler.model.responses.jobs import JobDetail, JobList, JobWriteResponse
 
 RETRY_S: Final = 0.5
@@ -76,6 +77,17 @@ class Clients:
         for call in list(self.unknown.values()):
             await self.execute(call)
         return len(self.unknown)
+
+    def note_applied_again(self, state: FSM) -> None:
+        """Move each write to the index at which it last took effect.
+
+        Garbage collection forgets a job's request ids, so an attempt that timed out may then be applied once more. The
+        checker `one-effect-per-request` reports any other repetition.
+        """
+        for request, (job, kind, index) in self.acknowledged.items():
+            record = state.store.jobs.get(qualified_name(job))
+            if record is not None and request in record.requests:
+                self.acknowledged[request] = job, kind, max(index, record.requests[request].index)
 
     def job_files(self) -> dict[str, dict[str, Any]]:
         """Return the last acknowledged job file of each job, if its last write was a submission and none is unknown."""

@@ -11,6 +11,7 @@ from chaos.simulation.fuzz.workloads.clients import Clients, classify_response, 
 from chaos.simulation.fuzz.workloads.generator import Call
 from scheduler.model.responses.jobs import JobList, JobWriteResponse
 from tests.support.fakes.responses import document_of
+from tests.support.scheduler.scheduler_world import SchedulerWorld, job
 from tests.support.traces.emits import validate
 from tests.support.virtual_loop import run_virtually
 
@@ -67,6 +68,17 @@ def test_the_last_acknowledged_file_is_that_of_the_highest_index():
     clients.acknowledged["j1.4"] = ("j1", "stop", 3)
     clients.unknown["j1.3"] = SUBMIT
     assert clients.job_files() == {}, "something of unknown fate may have changed it"
+
+
+def test_write_that_is_applied_again_after_its_job_was_collected_is_the_last_one():
+    world = SchedulerWorld()
+    world.submit(job("j1"))
+    [(request, applied)] = world.state.store.jobs.get("default/j1").requests.items()
+    clients = Clients((msgspec.structs.replace(SUBMIT, request=request),), Api(), Trace())
+    clients.acknowledged = {request: ("j1", "submit", applied.index - 2), "j1.4": ("j1", "stop", applied.index - 1)}
+    assert clients.job_files() == {}
+    clients.note_applied_again(world.state)
+    assert clients.job_files() == {"j1": {"name": "j1"}}
 
 
 def test_unknown_outcome_stays_unknown_after_a_rejected_retry():
