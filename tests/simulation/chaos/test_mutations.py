@@ -22,8 +22,10 @@ from chaos.simulation.fuzz.faults import step_on
 from chaos.simulation.fuzz.knobs import KNOBS, draw_knobs, override_knobs
 from chaos.simulation.fuzz.plan import Plan, draw_applications, draw_plan
 from chaos.simulation.fuzz.run import runner
+from chaos.simulation.fuzz.workloads.full_cluster import with_equal_nodes
 from chaos.simulation.fuzz.workloads.generator import Call
 from chaos.simulation.fuzz.workloads.job_fields import CONFIG_VARIABLE
+from chaos.simulation.fuzz.workloads.migrations import job_file
 from chaos.simulation.mutations import MUTATIONS
 from chaos.simulation.profile import draw_profile
 from chaos.simulation.scenarios import run_scenario
@@ -347,3 +349,17 @@ def test_losing_submission_that_places_is_caught(tmp_path: Path, monkeypatch: py
         ]
     """
     _assert_caught_only_with("losing-submission-places", text, tmp_path)
+
+
+@pytest.mark.slow
+def test_live_drain_that_does_not_wait_for_its_last_migration_is_caught() -> None:
+    profile = with_equal_nodes(draw_profile(4, "direct"), 2)
+    job = job_file("live-replace") | {"kind": "service", "replicas": 2}
+    load = (
+        Call(3_000, "submit", job["name"], "r.1", "n1", job=job),
+        Call(8_000, "drain", "a2", "r.2", "n1", live=True),
+    )
+    plan = Plan(profile, (), load, core=(*profile.replica_names, *profile.agent_names), rest=())
+    for breaks, expected in (((), set()), (("live-drain-does-not-wait",), {"live-drain-keeps-memory"})):
+        with runner(breaks) as run:
+            assert {failure.checker for failure in run(plan, False).failures} == expected
