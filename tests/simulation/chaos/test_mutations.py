@@ -16,6 +16,7 @@ import pytest
 from msgspec.structs import replace
 
 from chaos.checkers import CHECKERS
+from chaos.faults.steps import Step
 from chaos.scenario.schema import parse_scenario
 from chaos.simulation.fuzz.campaign import without_gc
 from chaos.simulation.fuzz.faults import step_on
@@ -351,15 +352,31 @@ def test_losing_submission_that_places_is_caught(tmp_path: Path, monkeypatch: py
     _assert_caught_only_with("losing-submission-places", text, tmp_path)
 
 
+def _assert_caught_on_two_nodes(name: str, load: tuple[Call, ...], faults: tuple[Step, ...] = ()) -> None:
+    profile = with_equal_nodes(draw_profile(4, "direct"), 2)
+    plan = Plan(profile, faults, load, core=(*profile.replica_names, *profile.agent_names), rest=())
+    for breaks, expected in (((), set()), ((name,), {MUTATIONS[name].checker})):
+        with runner(breaks) as run:
+            assert {failure.checker for failure in run(plan, False).failures} == expected
+
+
 @pytest.mark.slow
 def test_live_drain_that_does_not_wait_for_its_last_migration_is_caught() -> None:
-    profile = with_equal_nodes(draw_profile(4, "direct"), 2)
     job = job_file("live-replace") | {"kind": "service", "replicas": 2}
     load = (
         Call(3_000, "submit", job["name"], "r.1", "n1", job=job),
         Call(8_000, "drain", "a2", "r.2", "n1", live=True),
     )
-    plan = Plan(profile, (), load, core=(*profile.replica_names, *profile.agent_names), rest=())
-    for breaks, expected in (((), set()), (("live-drain-does-not-wait",), {"live-drain-keeps-memory"})):
-        with runner(breaks) as run:
-            assert {failure.checker for failure in run(plan, False).failures} == expected
+    _assert_caught_on_two_nodes("live-drain-does-not-wait", load)
+
+
+@pytest.mark.slow
+def test_rollout_that_trusts_the_wall_clock_is_caught_when_the_clock_steps_back() -> None:
+    strategy = {"rollingUpdate": {"maxUnavailable": 1, "maxSurge": 0}}
+    job = job_file("live-replace") | {"kind": "service", "replicas": 4, "strategy": strategy}
+    load = (
+        Call(3_000, "submit", job["name"], "r.1", "n1", job=job),
+        Call(8_000, "submit", job["name"], "r.2", "n1", job=job | {"env": {"A": "b"}}),
+    )
+    step_back = replace(step_on("clock-offset", 7_000, 5_000, ("n1", "n2", "n3")), offset="-60s")
+    _assert_caught_on_two_nodes("readiness-by-wall-clock", load, (step_back,))
