@@ -76,9 +76,11 @@ def describe_violation(trace: Trace, run: str, history: Verdict | None) -> str:
 
 
 def _circumstances(trace: Trace, run: str, first: ClientOperation, affected: Sequence[ClientOperation]) -> list[str]:
-    """Describe the member of the first affected operation, from the earliest one that the faults covered completely.
+    """Describe the faults and the network traffic of the member that served the first affected operation.
 
-    While a cut is being applied, data still crosses it. That would read as a contradiction, or as the cause.
+    Data still crosses a cut while it is being applied, and would read as the cause of the violation. So the sentences
+    describe the member's earliest affected operation that was sent after the faults took full effect. If there is no
+    such operation, the traffic is left out.
     """
     faults = _active_faults(trace, _moment(first))
     effective_s = max(fault.effective_s[0] for fault in faults)
