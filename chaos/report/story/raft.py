@@ -99,16 +99,19 @@ def _not_elected(trace: Trace, began: Event, ended: Event) -> list[TimedSentence
         for event in trace.derive(_vote_messages)
         if (event.n, event.inc) == (began.n, began.inc) and began.hlc <= event.hlc <= ended.hlc
     ]
-    requests = Counter(event.text("to") for event in votes if event.k == "send")
+    requests = Counter(event.text("to") for event in votes if event.k != "recv")
     if max(requests.values(), default=0) < 2:
         return []  # another candidate won before a second try
     responses = {event.text("fr"): event for event in votes if event.k == "recv"}
     voters_by_outcome: dict[str, list[str]] = {}
     for voter in sorted(requests):
-        sent = [event for event in votes if event.k == "send" and event.text("to") == voter]
-        blocked = [event for event in sent if not phase_at(trace, event.ms).connected(began.n, voter)]
+        sent = [event for event in votes if event.k != "recv" and event.text("to") == voter]
+        healed_ms = _untraced_heal_ms(trace, voter, sent)
+        before_heal = [event for event in sent if event.ms < healed_ms]
+        blocked = [event for event in before_heal if not phase_at(trace, event.ms).connected(began.n, voter)]
         if 2 * len(blocked) > len(sent):  # what got through after the heal does not explain the failure
-            outcome = _silence(trace, voter, blocked, min(ended.ms, phase_at(trace, blocked[-1].ms).until_ms - 1))
+            cut_until_ms = min(healed_ms, phase_at(trace, blocked[-1].ms).until_ms)
+            outcome = _silence(trace, voter, blocked, min(ended.ms, cut_until_ms - 1))
         elif voter in responses:
             outcome = _vote_outcome(trace, voter, responses[voter])
         else:
@@ -118,6 +121,20 @@ def _not_elected(trace: Trace, began: Event, ended: Event) -> list[TimedSentence
     times = f"{max(requests.values())} times in {elapsed(began, ended)}"
     text = f"{began.n} requested votes {times} and did not get a majority: {outcomes}."
     return [sentence_at(ended, text, [began, *responses.values(), ended], rank=-1, topic=f"{began.n}: {outcomes}")]
+
+
+def _untraced_heal_ms(trace: Trace, voter: str, requests: list[Event]) -> int:
+    """Return when a request got through a fault that has no heal event, or else a time after the trace.
+
+    Such a fault seems to last forever, but a response that arrived proves that it had ended.
+    """
+    first = requests[0]
+    for event in trace.derive(_vote_messages):
+        if event.k == "recv" and (event.n, event.text("fr")) == (first.n, voter) and event.hlc > first.hlc:
+            phase = phase_at(trace, event.ms)
+            if not phase.connected(first.n, voter) and any(fault.heal is None for fault in phase.faults):
+                return max(request.ms for request in requests if request.hlc < event.hlc)
+    return trace.events[-1].ms + 1
 
 
 def _silence(trace: Trace, voter: str, requests: list[Event], until_ms: int) -> str:
@@ -148,9 +165,9 @@ def _vote_outcome(trace: Trace, voter: str, response: Event) -> str:
 
 
 def _vote_messages(trace: Trace) -> list[Event]:
-    """Return the sent vote requests and the received vote responses."""
-    wanted = (("send", "vote-request"), ("recv", "vote-reply"))
-    return [event for event in trace.kind("send", "recv") if (event.k, event.get("type")) in wanted]
+    """Return the vote requests, including those dropped for lack of a connection, and the received responses."""
+    wanted = (("send", "vote-request"), ("drop", "vote-request"), ("recv", "vote-reply"))
+    return [event for event in trace.kind("send", "recv", "drop") if (event.k, event.get("type")) in wanted]
 
 
 def overwritten_entries(trace: Trace) -> list[TimedSentence]:

@@ -231,6 +231,23 @@ def test_reply_after_the_heal_does_not_explain_a_failed_campaign(tmp_path: Path)
     assert "did not get a majority: n2 and n3 did not receive the requests." in story(made, tmp_path)
 
 
+def test_reply_that_arrived_is_not_called_lost_if_the_trace_lacks_the_heal(tmp_path: Path) -> None:
+    made = _cut_off_leader()
+    made.emit("n1", "send", m="n1/0/9", to="n2", type="vote-request", term=2, pre=True)
+    made.emit("n2", "recv", m="n1/0/9", fr="n1", type="vote-request", term=2, pre=True)
+    made.emit("n2", "send", m="n2/0/1", to="n1", type="vote-reply", term=2, pre=True, granted=False)
+    made.emit("n1", "recv", m="n2/0/1", fr="n2", type="vote-reply", term=2, pre=True, granted=False)
+    made.emit("n3", "note", text="still traced")
+    assert "did not get a majority: n2 and n3 did not receive the requests." in story(made, tmp_path)
+
+
+def test_vote_requests_count_even_if_their_connection_is_down(tmp_path: Path) -> None:
+    made = _cut_off_leader()
+    for voter in ("n2", "n3", "n2", "n3"):
+        made.emit("n1", "drop", to=voter, why="down", type="vote-request", term=2, pre=True)
+    assert "n1 requested votes 5 times" in story(made, tmp_path)
+
+
 def test_overwritten_entries_and_the_previous_leaders_fault_are_reported(tmp_path: Path) -> None:
     made = _cut_off_leader()
     made.elect("n2", ["n2", "n3"])
