@@ -14,7 +14,16 @@ from chaos.history.client_operations import measured_operations
 from chaos.history.jepsen import Verdict
 from chaos.scenario.client_metrics import client_metrics
 from chaos.scenario.recovery import Recovery, last_heal_ms, measure_recovery
-from chaos.trace.attempts import Attempt, attempts, gap_ms, overlap_candidates, overlap_ms, placed_attempts, relocations
+from chaos.trace.attempts import (
+    Attempt,
+    attempts,
+    gap_ms,
+    has_moved,
+    overlap_candidates,
+    overlap_ms,
+    placed_attempts,
+    relocations,
+)
 from chaos.trace.events import Event, Trace
 from chaos.trace.faults import ROUNDING_S, fault_intervals
 from chaos.trace.http_requests import http_requests
@@ -215,7 +224,8 @@ def _replacement_metrics(trace: Trace, run: str) -> dict[str, int | None]:
     gaps = [gap for older, newer in found if (gap := gap_ms(older, newer)) is not None]
     triggers = [(node_trigger(trace, older.node, newer.started), newer) for older, newer in found]
     return {
-        "replaced": len(found),
+        # A second copy that the original outlasted, such as one that a merge evicted, has replaced nothing.
+        "replaced": sum(has_moved(older, newer) for older, newer in found),
         "replaced_ms": max((newer.start_ms - trigger.ms for trigger, newer in triggers if trigger), default=None),
         "overlap_ms": sum(overlap_ms(older, newer) for older, newer in found) if found else None,
         "gap_ms": min(gaps, default=None),

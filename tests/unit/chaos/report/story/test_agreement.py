@@ -49,14 +49,15 @@ def test_recovery_that_no_write_observed_is_told_as_a_range() -> None:
     assert "Recovery: writes resumed after 3.0 s to 20.0 s." in story(made)
 
 
-def test_restart_after_an_evicted_second_copy_is_no_replacement() -> None:
+def test_neither_an_evicted_second_copy_nor_a_later_restart_is_a_replacement() -> None:
     made = loaded()
     for node, epoch, since_ms, until_ms in (("a1", 5, 200, 4000), ("a2", 6, 1000, 2000), ("a1", 7, 5000, 6000)):
         made.at(since_ms, node, "run", do="start", allocation="default/r-0.0", epoch=epoch)
         made.at(until_ms, node, "run", do="exit", allocation="default/r-0.0", epoch=epoch)
     assert "kept running on a1, but got a second copy on a2" in story(made)
     assert " moved " not in story(made)
-    assert metrics(made.trace(), "r")["replaced"] == 1
+    measured = metrics(made.trace(), "r")
+    assert (measured["replaced"], measured["double_run_ms"]) == (0, 1000)
 
 
 @pytest.mark.parametrize("stalled_from_s", [1, 7])
