@@ -52,7 +52,7 @@ def at_most_one_process(trace: Trace) -> Finding:
         if older.node in declared_off and declared_off[older.node].hlc < newer.started.hlc:
             continue
         overlap = overlap_ms(older, newer)
-        if overlap and (_replaced_after_loss(trace, older, newer) or _is_surplus(trace, older, newer)):
+        if overlap and may_overlap(trace, older, newer):
             verdict.checked += 1
             continue
         if older.ended is None and not older.certain:
@@ -74,6 +74,11 @@ def at_most_one_process(trace: Trace) -> Finding:
     if verdict.checked == 0 and not verdict.undecided:
         verdict.checked = sum(1 for found in attempts(trace).values() if len(found) == 1)
     return verdict.finding("nothing ran")
+
+
+def may_overlap(trace: Trace, older: Attempt, newer: Attempt) -> bool:
+    """Return whether the job's policy allows these two attempts to run at once."""
+    return _replaced_after_loss(trace, older, newer) or _is_surplus(trace, older, newer)
 
 
 def _is_surplus(trace: Trace, *pair: Attempt) -> bool:

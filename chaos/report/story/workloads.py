@@ -6,7 +6,16 @@ from collections import Counter
 from itertools import starmap
 from signal import Signals
 
-from chaos.trace.attempts import Attempt, gap_ms, has_moved, overlap_ms, placed_attempts, relocations
+from chaos.checkers.agent_processes import may_overlap
+from chaos.trace.attempts import (
+    Attempt,
+    gap_ms,
+    has_moved,
+    overlap_candidates,
+    overlap_ms,
+    placed_attempts,
+    relocations,
+)
 from chaos.trace.events import Event, Trace
 from chaos.trace.facts import Acknowledged, Replaced
 from chaos.trace.faults import ROUNDING_S, fault_intervals
@@ -306,7 +315,7 @@ def replacements(trace: Trace) -> list[TimedSentence]:
 
 
 def workload_summary(trace: Trace, since_s: float) -> str:
-    """Summarise the placements and lost nodes since a Unix time. Return "" for a cluster without nodes."""
+    """Summarise placements, lost nodes and double runs since a Unix time. Return "" for a cluster without nodes."""
     if not trace.kind("node", "place", "run"):
         return ""
     faults = [interval for interval in trace.derive(fault_intervals) if interval.fault.t >= since_s]
@@ -323,13 +332,37 @@ def workload_summary(trace: Trace, since_s: float) -> str:
     if late and trace.kind("run"):  # without the nodes' events, no start is known
         nodes = join_some(sorted({bind.text("node") for bind in late}), NODES_MAX, ", ")
         text += f": {len(during) - len(late)} started while the fault lasted, and {len(late)} did not (on {nodes})"
-    return f"{text}. {disruption(trace, since_s) or 'No node was declared lost.'}"
+    nodes_text = disruption(trace, since_s) or "No node was declared lost."
+    return f"{text}. {nodes_text} {_other_double_runs(trace, since_s)}".rstrip()
+
+
+def _other_double_runs(trace: Trace, since_s: float) -> str:
+    """Summarise the double runs that `disruption` leaves out, such as those of a fork. Return "" without any."""
+    told = [pair for pair in _relocations_from_lost_nodes(trace, since_s) if _known_overlap_ms(*pair)]
+    others = [
+        (older, newer)
+        for older, newer in trace.derive(overlap_candidates)
+        if newer.started.t >= since_s and _known_overlap_ms(older, newer) and (older, newer) not in told
+    ]
+    if not others:
+        return ""
+    return f"{'Apart from that, ' if told else ''}{_count_allocations(others)} {_describe_double_runs(trace, others)}."
+
+
+def _lost_nodes(trace: Trace, since_s: float) -> set[str]:
+    changes = trace.derive(node_changes)
+    return {event.text("node") for event in changes if event.get("do") == "lost" and event.t >= since_s}
+
+
+def _relocations_from_lost_nodes(trace: Trace, since_s: float) -> list[tuple[Attempt, Attempt]]:
+    lost = _lost_nodes(trace, since_s)
+    pairs = trace.derive(relocations)
+    return [(older, newer) for older, newer in pairs if older.node in lost and newer.started.t >= since_s]
 
 
 def disruption(trace: Trace, since_s: float) -> str:
     """Summarise the fenced workloads, lost nodes and moved allocations since a Unix time. Return "" without any."""
-    changes = trace.derive(node_changes)
-    lost = {event.text("node") for event in changes if event.get("do") == "lost" and event.t >= since_s}
+    lost = _lost_nodes(trace, since_s)
     expiries = [event for event in trace.kind("lease") if event.get("do") == "expire" and event.t >= since_s]
     # A node fences its workloads by itself when its lease expires, whether or not the cluster declares it lost.
     fenced = sum(max(0, event.number("fenced")) for event in expiries)
@@ -339,15 +372,11 @@ def disruption(trace: Trace, since_s: float) -> str:
     if lost:
         verb = "was" if len(lost) == 1 else "were"
         clauses.append(f"{join_some(sorted(lost), NODES_MAX, ', ')} {verb} declared lost")
-        pairs = [
-            (older, newer)
-            for older, newer in trace.derive(relocations)
-            if older.node in lost and newer.started.t >= since_s
-        ]
+        pairs = _relocations_from_lost_nodes(trace, since_s)
         if moved := [pair for pair in pairs if has_moved(*pair)]:
-            clauses.append(_describe_moved(moved))
+            clauses.append(_describe_moved(trace, moved))
         if copied := [pair for pair in pairs if not has_moved(*pair)]:
-            clauses.append(f"{_count_allocations(copied)} stayed{_describe_overlap(copied, 'but')}")
+            clauses.append(f"{_count_allocations(copied)} stayed{_describe_overlap(trace, copied, 'but')}")
     return f"Nodes: {'; '.join(clauses)}." if clauses else ""
 
 
@@ -359,26 +388,30 @@ def _known_overlap_ms(older: Attempt, newer: Attempt) -> int:
     return overlap_ms(older, newer) if older.certain and newer.certain else 0
 
 
-def _describe_moved(moved: list[tuple[Attempt, Attempt]]) -> str:
+def _describe_moved(trace: Trace, moved: list[tuple[Attempt, Attempt]]) -> str:
     """Count the pairs of an attempt and its replacement, with the longest time that neither ran, or that both ran."""
     longest_gap_ms = max(gap_ms(older, newer) or 0 for older, newer in moved)
     text = f"{_count_allocations(moved)} moved"
     if longest_gap_ms > 0:
         text += f", after up to {duration(longest_gap_ms)} without running"
-    return text + _describe_overlap(moved, "and")
+    return text + _describe_overlap(trace, moved, "and")
 
 
-def _describe_overlap(pairs: list[tuple[Attempt, Attempt]], conjunction: str) -> str:
+def _describe_overlap(trace: Trace, pairs: list[tuple[Attempt, Attempt]], conjunction: str) -> str:
     overlapping = [pair for pair in pairs if _known_overlap_ms(*pair)]
-    if not overlapping:
-        return ""
-    text = f", {conjunction} ran twice for up to {duration(max(starmap(overlap_ms, overlapping)))}"
+    return f", {conjunction} {_describe_double_runs(trace, overlapping)}" if overlapping else ""
+
+
+def _describe_double_runs(trace: Trace, overlapping: list[tuple[Attempt, Attempt]]) -> str:
+    text = f"ran twice for up to {duration(max(starmap(overlap_ms, overlapping)))}"
+    if not all(may_overlap(trace, older, newer) for older, newer in overlapping):
+        return text
     # Two copies at once look like a violation, so say when the job has accepted that.
     if all(is_provisional(older.epoch) or is_provisional(newer.epoch) for older, newer in overlapping):
         return f"{text}, which consistency: available allows"
     if all(older.replaceable for older, _ in overlapping):
         return f"{text}, which on_disconnect: replace allows"
-    return text
+    return f"{text}, which the job's policy allows"
 
 
 def _replacement(node: str, job: str, pairs: list[tuple[Attempt, Attempt]], *, is_move: bool) -> TimedSentence:

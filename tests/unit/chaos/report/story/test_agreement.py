@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import pytest
 
+from chaos.checkers.agent_processes import at_most_one_process
 from chaos.report.story.headlines import headlines
 from chaos.report.story.provisional import provisional_summary
 from chaos.report.story.summary import explain_trace
+from chaos.report.story.workloads import workload_summary
 from chaos.scenario.metrics import metrics
 from chaos.verdict.stalls import PERIODS_MAX, StallMeter, describe_stall
 from cluster.trace_codes import NoteCode
+from scheduler.model.provisional import PROVISIONAL_BASE
 from testbed.traces.view_runs import SyntheticRun
 
 
@@ -80,3 +83,38 @@ def test_outage_is_told_with_the_stall_that_the_verdict_measured(stalled_from_s:
 
 def test_record_of_stalls_is_bounded() -> None:
     assert len(StallMeter().series(0, 86_400)[1]) <= PERIODS_MAX
+
+
+def double_runs(*, is_provisional: bool) -> SyntheticRun:
+    """r-0.0 runs twice for 1 s because a1 is lost. r-0.1 runs twice for 4 s, although its node a3 is never lost."""
+    made = loaded()
+    made.at(900, "n1", "node", do="lost", node="a1", index=6)
+    for ordinal, node, epoch, since_ms, until_ms in (
+        (0, "a1", 5, 200, 2000),
+        (0, "a2", 7, 1000, 9000),
+        (1, "a3", 5, 200, 9000),
+        (1, "a2", PROVISIONAL_BASE + 1 if is_provisional else 7, 1000, 5000),
+    ):
+        attempt = {"allocation": f"default/r-0.{ordinal}", "epoch": epoch}
+        made.at(since_ms, node, "run", do="start", on_disconnect="replace", **attempt)
+        made.at(until_ms, node, "run", do="exit", **attempt)
+    return made
+
+
+@pytest.mark.parametrize(("is_provisional", "policy"), [(True, ", which consistency: available allows"), (False, "")])
+def test_headline_tells_the_double_runs_that_the_metric_and_the_checker_see(is_provisional: bool, policy: str) -> None:
+    trace = double_runs(is_provisional=is_provisional).trace()
+    assert metrics(trace, "r")["double_run_ms"] == 5000
+    assert at_most_one_process(trace).ok == is_provisional
+    assert workload_summary(trace, since_s=0).endswith(
+        "1 allocation moved, and ran twice for up to 1.0 s, which on_disconnect: replace allows. "
+        f"Apart from that, 1 allocation ran twice for up to 4.0 s{policy}."
+    )
+    assert "twice" not in workload_summary(trace, since_s=trace.events[-1].t), "they belong to an earlier run"
+
+
+def test_headline_tells_a_double_run_if_no_node_was_lost() -> None:
+    made = double_runs(is_provisional=True)
+    made.events = [event for event in made.events if event.k != "node"]
+    summary = workload_summary(made.trace(), since_s=0)
+    assert summary.endswith("No node was declared lost. 2 allocations ran twice for up to 4.0 s.")
