@@ -110,16 +110,24 @@ def _describe_obstruction(fact: Obstructed) -> str:
 def _cause(trace: Trace, change: OwnerChange) -> tuple[str, list[Fact]]:
     """Return the cause of a change, and the facts that it states.
 
-    The cause is the effect of a fault if that explains the whole change. Otherwise it quotes the leader's reason.
+    The cause is the effect of a fault if that explains every replica that was not live. Otherwise it quotes the
+    leader's reason.
     """
     event = change.event
     epoch, leader = event.number("epoch"), event.text("by")
     others = [replica for replica in (*change.removed, *change.added) if replica != leader]
     facts: list[Fact] = [Judged(epoch, leader, replica, is_live=replica in change.added) for replica in others]
     obstructions = [fact for replica in change.removed if (fact := _obstruction(trace, event, replica))]
-    if len(obstructions) < len(change.removed):
-        return f'the leader {leader} recorded "{event.text("why")}"', facts
-    causes = [_describe_obstruction(fact) for fact in obstructions]
+    # Only its recorded reason tells a leader that gave up its shard from one that made no progress.
+    reasons = event.text("why").split("; ")
+    other_reasons = [reason for reason in reasons if reason != f"{leader} leads"]
+    own_choice = []
+    if other_reasons != reasons:
+        own_choice.append(f"the leader {leader} gave up its shard because enough other replicas were live")
+    if len(obstructions) + len(own_choice) < len(change.removed):
+        quoted = "; ".join(other_reasons)
+        return "; ".join([f'the leader {leader} recorded "{quoted}"', *own_choice]), facts
+    causes = [_describe_obstruction(fact) for fact in obstructions] + own_choice
     if found := [replica for replica in change.added if replica != leader]:
         causes.append(f"the leader {leader} found {join_names(found)} live")
     if leader in change.added:

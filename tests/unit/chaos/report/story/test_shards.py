@@ -7,12 +7,14 @@ import pytest
 from chaos.report.pages.page_data import page_data
 from chaos.report.story.shards import shard_moves, shard_summary
 from cluster.sharding import Ring
+from scheduler.controllers.shards import _describe_change
 from testbed.traces.faults import KILLED, PAUSED
 from testbed.traces.view_runs import START_MS, SyntheticRun
 
 ALL, REST = ["n1", "n2", "n3"], ["n1", "n2"]
 ON_N3, REMOVED, LATE = [node for number in range(50) if Ring(ALL).owner(node := f"a{number}") == "n3"][:3]
 HEIR = Ring(REST).owner(ON_N3)
+GAVE_UP = "the leader n1 gave up its shard because enough other replicas were live"
 
 
 def ring_changes() -> SyntheticRun:
@@ -55,7 +57,24 @@ def test_leader_gives_up_and_takes_a_shard_for_its_own_reasons() -> None:
     made.at(20_000, "n1", "shard", by="n1", index=50, epoch=4, owners=["n2", "n3"], why="n1 leads")
     made.at(30_000, "n1", "shard", by="n1", index=60, epoch=5, owners=ALL, why="n1 live")
     causes = [told.sentence.text.partition("Cause: ")[2] for told in shard_moves(made.trace())[2:]]
-    assert causes == ['the leader n1 recorded "n1 leads".', "the leader n1 took a shard itself."]
+    assert causes == [f"{GAVE_UP}.", "the leader n1 took a shard itself."]
+
+
+@pytest.mark.parametrize(
+    ("owners", "live_leader", "killed", "cause"),
+    [
+        (["n2", "n3"], None, "a9", 'the leader n1 recorded "n1 not live"'),
+        (["n2"], "n1", "n3", f"n3 was down; {GAVE_UP}"),
+        (["n2"], "n1", "a9", f'the leader n1 recorded "n3 not live"; {GAVE_UP}'),
+    ],
+)
+def test_leader_that_gives_up_its_shard_is_told_apart_from_replicas_that_are_not_live(
+    owners: list[str], live_leader: str | None, killed: str, cause: str
+) -> None:
+    made = ring_changes().fault(18_000, 21_000, "kill", target=killed, **KILLED)
+    why = _describe_change(ALL, owners, live_leader)
+    made.at(20_000, "n1", "shard", by="n1", index=50, epoch=4, owners=owners, why=why)
+    assert shard_moves(made.trace())[-1].sentence.text.endswith(f"Cause: {cause}.")
 
 
 def test_fault_that_began_after_the_leader_last_saw_the_replica_is_not_the_cause() -> None:
