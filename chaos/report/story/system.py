@@ -276,7 +276,8 @@ def describe_clients(trace: Trace, run: str, history: Verdict | None) -> str:
         return ""
     if trace.derive(client_operations)[run][0].is_test_command:
         return _totals(trace, run, history)
-    longest, never, late = {}, [], []
+    longest: dict[str, ClientOutage] = {}
+    never, late = [], []
     for client, found in measured_outages(trace, run, history).items():
         later = found
         if found and _predates_faults(trace, found[0]):
@@ -286,8 +287,15 @@ def describe_clients(trace: Trace, run: str, history: Verdict | None) -> str:
             else:
                 never.append(_whose(client))
         if later:
-            longest[client] = _length(max(later, key=lambda outage: outage.duration_ms))
-    told = [f"{length} {f'in {client}' if client else 'for all clients'}" for client, length in longest.items()]
+            longest[client] = max(later, key=lambda outage: outage.duration_ms)
+    # A client's own outage starts only with its first failed write, so it can measure less than the outage of all
+    # clients, which that client had too. An outage without an end is a lower bound, and contradicts nothing.
+    shared_ms = longest[""].duration_ms if "" in longest else 0
+    told = [
+        f"{_length(outage)} {f'in {client}' if client else 'for all clients'}"
+        for client, outage in longest.items()
+        if outage.duration_ms >= shared_ms or not outage.resumed
+    ]
     parts = [f"No write ever succeeded {join_some(never, ITEMS_MAX, ' or ')}."] if never else []
     parts += [f"From the start, no write succeeded {join_some(late, ITEMS_MAX, ', ')}."] if late else []
     if told:

@@ -18,6 +18,7 @@ from chaos.report.pages.report import Report
 from chaos.report.pages.timeline import timeline_of
 from chaos.report.story.headlines import headlines
 from chaos.report.story.summary import explain_trace
+from chaos.report.story.system import describe_clients
 from chaos.report.story.violation import describe_violation
 from chaos.scenario.metrics import metrics
 from chaos.scenario.results import RunResult
@@ -181,6 +182,16 @@ def test_outage_of_all_clients_needs_more_than_one_troubled_client_and_excludes_
     operations = client_operations(made.trace())["r"]
     assert [outage.duration_ms for outage in client_outages(operations)] == expected_ms
     assert ("no write of any client" in story(made)) == bool(expected_ms)
+
+
+def test_no_client_is_said_to_have_had_a_shorter_outage_than_all_clients():
+    made = system()
+    for index, first_failure_ms, recovery_ms in ((0, 1000, 5000), (1, 2000, 5100), (2, 1500, 8000)):
+        write(made, 100 + index, 5, index)
+        for ms in range(first_failure_ms, recovery_ms - 100, 500):
+            write(made, ms + index, 400, index, "fail")
+        write(made, recovery_ms, 5, index)
+    assert describe_clients(made.trace(), "r", None).endswith("under load: 3.9 s for all clients, 6.4 s in db.2.")
 
 
 def test_result_story_and_page_all_leave_out_the_final_reads():
