@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 
 from markupsafe import Markup
 
+from chaos.checkers.agent_processes import may_overlap
 from chaos.report.pages.markup import NOTHING
 from chaos.report.pages.plot import Axis, Span, strips
 from chaos.report.pages.timeline import Timeline, absences
@@ -43,8 +44,9 @@ def moved_allocations(
         rows += [(f"on {older.node}", [running(older)]), (f"on {newer.node}", [running(newer)])]
         if both_ms := overlap_ms(older, newer):
             start_s = running(newer).start
-            rows.append(
-                ("↳ both", [Span(start_s, start_s + both_ms / 1000, f"ran twice for {duration(both_ms)}", "bad")])
-            )
+            label, colour = f"ran twice for {duration(both_ms)}", "bad"
+            if may_overlap(timeline.trace, older, newer):  # red would look like a violation
+                label, colour = f"{label} (allowed)", "c0"
+            rows.append(("↳ both", [Span(start_s, start_s + both_ms / 1000, label, colour)]))
     note = f"Only {MOVES_MAX} of {len(moves)} moved allocations are shown." if len(moves) > MOVES_MAX else ""
     return strips("Lost nodes and their allocations", axis, rows, (), note, shades)

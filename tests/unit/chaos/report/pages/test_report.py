@@ -4,8 +4,12 @@ import html
 import re
 from typing import Any
 
+import pytest
+
 from chaos.checkers import Finding
 from chaos.checkers.base import Verdict
+from chaos.report.pages.moves import moved_allocations
+from chaos.report.pages.plot import Axis
 from chaos.report.pages.report import Report, violations
 from chaos.scenario.results import RunResult
 from chaos.trace.outages import outages_by_side
@@ -177,3 +181,16 @@ def test_lost_node_is_the_picture_if_writes_went_on():
     assert "node a1 declared lost on a1 default/web.0 runs on a2 default/web.0 runs ↳ both ran twice for 2.0 s" in text
     assert text.index("Lost nodes") < text.index("Each dot is one request")
     assert "Lost nodes" not in _text(partitioned_run())
+
+
+@pytest.mark.parametrize(("policy", "is_red"), [("replace", False), ("stop", True)])
+def test_double_run_is_red_only_if_the_job_does_not_allow_it(policy: str, is_red: bool):
+    made = SyntheticRun().replicas(1)
+    made.at(100, "a1", "run", do="start", allocation="default/web.0", epoch=1, on_disconnect=policy)
+    made.at(3000, "n1", "node", do="lost", node="a1", index=5)
+    made.at(4000, "a2", "run", do="start", allocation="default/web.0", epoch=6, on_disconnect=policy)
+    made.at(6000, "a1", "run", do="exit", allocation="default/web.0", epoch=1)
+    made.at(7000, "a2", "run", do="exit", allocation="default/web.0", epoch=6)
+    figure = moved_allocations(made.line(), Axis("time", high=8), (), lambda us: us / 1e6)
+    assert ("bar bad" in figure) == is_red
+    assert ("ran twice for 2.0 s (allowed)" in figure) != is_red
