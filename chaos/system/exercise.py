@@ -18,7 +18,7 @@ from chaos.faults.resolution import list_names
 from chaos.history.jepsen import pair_calls
 from chaos.system.generators.base import Generator
 from chaos.trace.events import Trace
-from chaos.trace.members import member_name
+from chaos.trace.members import job_of, member_name
 from chaos.trace.packets.links import links_of
 from chaos.trace.sentence import pluralise
 from chaos.verdict.claims import Claim
@@ -48,15 +48,23 @@ class Exercise:
 
     Args:
         nodes: The node of each member.
+        images: The image of each job, by job ID.
         client_only: The members that run clients, and have opened no port.
     """
 
     def __init__(
-        self, generator: Generator, nodes: Mapping[str, str], client_only: Collection[str], trace: Trace, run: str
+        self,
+        generator: Generator,
+        nodes: Mapping[str, str],
+        images: Mapping[str, str | None],
+        client_only: Collection[str],
+        trace: Trace,
+        run: str,
     ) -> None:
         self._generator = generator
         self._time_ns = generator.pool.time_ns
         self._nodes = nodes
+        self._images = images
         self._servers = set(nodes).difference(client_only) or set(nodes)
         self._trace = trace
         self._run = run
@@ -174,9 +182,14 @@ class Exercise:
                 "none of the data was seen to reach the target; aim at another member, or raise clients.keys",
             )
         unknown = "nothing shows whether the target held any of the data"
-        if self._generator.why_few_keys:
+        if self._generator.why_few_keys and self._has_peer(target):
             return unknown, "if the system is sharded, the target may have held no data; let the client use every key"
         return unknown, ""
+
+    def _has_peer(self, target: set[str]) -> bool:
+        """Return whether a server outside the target runs the same image, and so could be another shard."""
+        images = {self._images.get(job_of(member)) for member in target & self._servers}
+        return any(self._images.get(job_of(member)) in images for member in self._servers - target)
 
     def _new_failures(self, proof: Proof, target: set[str]) -> int:
         """Count the writes that began during a fault and failed outside its target, in clients that used to work."""

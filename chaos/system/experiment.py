@@ -631,7 +631,9 @@ class SystemExperiment:
         if self._pool is None:
             return claim
         nodes = {member.id: member.node for member in self.members.members}
-        return Exercise(self._pool.generator, nodes, self._client_only, trace, self._run).add_to(claim, proofs)
+        images = {job: spec.get("image") for job, spec in self._deployment.jobs.items()}
+        exercise = Exercise(self._pool.generator, nodes, images, self._client_only, trace, self._run)
+        return exercise.add_to(claim, proofs)
 
     def _has_noticed_full_disk(self, proof: Proof, proofs: Iterable[Proof], trace: Trace) -> bool:
         needs_error = has_other_cause(proof, proofs)

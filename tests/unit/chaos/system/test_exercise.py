@@ -12,8 +12,10 @@ import pytest
 from chaos.backends.protocols import Completed, Evidence
 from chaos.report.pages.junit import write_run_junit
 from chaos.system import exercise
+from chaos.trace.events import Trace
 from chaos.trace.packets.links import Links
 from chaos.trace.packets.model import Address, CaptureInfo, Gap, Packet, Traffic
+from chaos.verdict.claims import Claim
 from chaos.verdict.stalls import now_s
 from tests.support.fakes.system import (
     ACKED,
@@ -136,6 +138,19 @@ def test_poller_with_one_position_is_not_accused(run, restarts):
             return super().perform(operation, env | {"OFFSET": offset})
 
     assert "if the system is sharded" in warnings_of(run(OnePosition(), LOG, KILL))
+
+
+@pytest.mark.parametrize(("other_image", "may_be_sharded"), [("postgres:15", True), ("web:1", False)])
+def test_only_server_of_its_image_is_not_suspected_of_being_a_shard(other_image, may_be_sharded):
+    pool = SimpleNamespace(time_ns=int, history=[])
+    generator = SimpleNamespace(pool=pool, why_few_keys="the clients used one key", weakness=str, strength=str)
+    fault = SimpleNamespace(workloads_only=True, groups=[["c1/db.0"]], effect=None, definition=None)
+    times = {"injecting_s": 1, "began_s": 1, "ended_s": 2}
+    proof = SimpleNamespace(fault=fault, description="kill db.0", is_admin=False, stopped=(), **times)
+    nodes, images = {"c1/db.0": "a1", "c1/other.0": "a1"}, {"c1/db": "postgres:15", "c1/other": other_image}
+    run = exercise.Exercise(generator, nodes, images, (), Trace([]), "c1")
+    claim = run.add_to(Claim("exercised", "validity", "held", ""), [proof])
+    assert any("sharded" in warning for warning in claim.warnings) == may_be_sharded
 
 
 @pytest.mark.parametrize("keys", [2, 8])
