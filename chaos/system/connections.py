@@ -34,7 +34,8 @@ COMMAND_SLACK_S: Final = 0.5
 _INTEGER: Final = re.compile(rb"-?[0-9]{1,18}")
 _SDK_BANNER: Final = re.compile(rb'Assertion output will be sent to: "[^"\n]*"\n\n?')
 """Antithesis' Python SDK prints this line and an empty one when it is imported."""
-_NOT_EXECUTABLE: Final = (126, 127)
+NOT_EXECUTABLE: Final = (126, 127)
+"""The exit codes of a shell that cannot execute or find a command."""
 _KILLED: Final = (124, *range(129, 160))
 """The exit codes of `timeout`, and of a shell whose command was ended by a signal."""
 _TOO_LONG: Final = "too much output"
@@ -201,7 +202,7 @@ class Connection:
                 return Outcome("info", error=f"printed {text}, but exited with {done.code}")
             return Outcome("fail", error=text)
         error = hide_and_format(lambda text: f"exited with {done.code}: {text}", excerpt(done.stderr or done.stdout))
-        if done.code in _NOT_EXECUTABLE:
+        if done.code in NOT_EXECUTABLE:
             return _defective(error)
         if done.code:
             return Outcome("fail" if done.code == FAIL_CODE else "info", error=error)

@@ -19,7 +19,7 @@ from chaos.backends.protocols import ApiResponse, LiveApi, NoResponse, NotSent, 
 from chaos.cluster_status import StatusReader, until
 from chaos.errors import ChaosError
 from chaos.faults.parameters import DURATION_S_MAX
-from chaos.system.connections import excerpt
+from chaos.system.connections import NOT_EXECUTABLE, excerpt
 from chaos.system.logs import last_lines
 from chaos.system.rollouts import ALIVE, Rollouts
 from chaos.system.schema import System
@@ -241,7 +241,8 @@ class Deployment:
         except NotSent as error:
             return await self.why_not_ready() or Obstacle(f"the setup command could not start: {error}")
         output = excerpt(done.stderr or done.stdout)
-        return Obstacle(f"the setup command exited with {done.code} in {allocation}: {output}") if done.code else None
+        text = f"the setup command exited with {done.code} in {allocation}: {output}"
+        return Obstacle(text, is_misconfigured=done.code in NOT_EXECUTABLE) if done.code else None
 
     async def wait_until_ready(self, wait: Wait, *, after_faults: bool = False) -> None:
         """Return once the system is ready. The caller sets the time limit."""
@@ -462,9 +463,11 @@ class Deployment:
                 "" if hangs else _SKERRY_FAILED,
                 allocation,
             )
+        if not done.code:
+            return None
         output = excerpt(done.stderr or done.stdout)
         text = f"the ready command exited with {done.code} in {allocation}: {output}"
-        return Obstacle(text, member=allocation, response=output) if done.code else None
+        return Obstacle(text, member=allocation, response=output, is_misconfigured=done.code in NOT_EXECUTABLE)
 
     async def remove(self) -> bool:
         """Stop the jobs, and remove the volumes and all other objects. Return whether everything is gone."""

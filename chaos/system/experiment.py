@@ -351,9 +351,13 @@ class SystemExperiment:
     async def _prepare(self, step: Callable[[Wait], Awaitable[bool]], failure: str) -> bool:
         wait = self._new_wait()
         async with self._deployment.pausing(wait):
-            if await wait.deadline.wait_for(step(wait)):
-                return True
-        reasons = f"{failure}: {wait.obstacle.text}", await self._missing_network(), wait.deadline.excuse
+            has_succeeded = await wait.deadline.wait_for(step(wait))
+        if has_succeeded:
+            return True
+        # A stall explains only that the time ran out. It explains neither a step that gave up nor a wrong command.
+        needed_more_time = has_succeeded is None and not wait.obstacle.is_misconfigured
+        stall = wait.deadline.excuse if needed_more_time else ""
+        reasons = f"{failure}: {wait.obstacle.text}", await self._missing_network(), stall
         self.unknowns.append("; ".join(filter(None, reasons)))
         return False
 

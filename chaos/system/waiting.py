@@ -69,12 +69,14 @@ class Obstacle(Struct, frozen=True):
         excuse: Why that may not be the system's fault.
         member: The name or allocation ID of the member that the wait is for, if any.
         response: What that member answered to a readiness check.
+        is_misconfigured: The scenario or the job is wrong, so more time would not help.
     """
 
     text: str
     excuse: str = ""
     member: str = ""
     response: str = ""
+    is_misconfigured: bool = False
 
 
 class Wait:

@@ -343,6 +343,23 @@ def test_broken_client_or_system_is_unknown(run, table, hook, reason):
     assert reason in "\n".join(result.reasons)
 
 
+@pytest.mark.parametrize(
+    ("system", "hook", "is_stall_named"),
+    [
+        ("", always("ready", "hang"), True),
+        ("", always("ready", Completed(1, b"", b"refused")), True),
+        ("", always("ready", Completed(127, b"", b"ready: not found")), False),
+        (', setup = "setup"', always("setup", Completed(126, b"", b"setup: permission denied")), False),
+        ("", lambda _, f: Completed(127 if now_s() > 6 else 1, b"", b"put") if f == "write" else None, False),
+    ],
+    ids=["hangs", "refuses", "ready-command", "setup-command", "client-command"],
+)
+def test_starvation_is_named_only_if_more_time_could_have_helped(run, system, hook, is_stall_named):
+    result = run(Cluster(hook), system=system, stall=0.9)
+    assert result.verdict == "unknown"
+    assert ("starved of CPU" in "\n".join(result.reasons)) == is_stall_named
+
+
 def test_no_claim_holds_if_the_system_never_started(run):
     result = run(Cluster(always("ready", "hang")))
     assert [claim.name for claim in result.claims if claim.status == "held"] == []
