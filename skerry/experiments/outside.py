@@ -104,7 +104,8 @@ def _privileges(workload: Workload) -> Iterator[str]:
 def _images(workloads: list[Workload], built: list[str]) -> Iterator[str]:
     images = [image for workload in workloads for image in images_of(workload.task) if image not in built]
     references = list(map(parse_image, images))
-    yield from _listing("pulls the image", (str(reference) for reference in references if reference.registry))
+    # The name does not tell where an image comes from: `store:dev` may have been built here and pushed to the cluster.
+    yield from _listing("uses the image", (image for image in images if parse_image(image).registry))
     yield from _listing("reads the image", (str(reference) for reference in references if not reference.registry))
 
 

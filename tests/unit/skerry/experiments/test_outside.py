@@ -106,3 +106,9 @@ def test_inputs_of_a_compose_file_are_listed(tmp_path: Path, monkeypatch: pytest
         assert text in listed
     for text in ("made-up", "LITERAL"):
         assert text not in listed
+
+
+@pytest.mark.parametrize("image", ["store:dev", "example.com/db:1"])
+def test_image_is_listed_as_the_job_names_it_because_it_may_never_be_pulled(tmp_path: Path, image: str) -> None:
+    listed = outside(tmp_path, 'system.files = ["job.yaml"]', job=f"name: store\nimage: {image}")
+    assert listed == f"uses the image {image}"
