@@ -16,6 +16,7 @@ import {
   card,
   clock,
   cpu,
+  dateTime,
   empty,
   facts,
   heading,
@@ -29,11 +30,34 @@ import {
 } from './widgets.js';
 import { crumb, deadlineBadge, driver, exitText, isLate, marked, readyMeter } from './workloads.js';
 
+const REASONS_MAX = 10; // RECORDED_PER_JOB in scheduler/model/choices.py
 const PHASES = {
   rolling: 'Allocations are being replaced.',
   canary: 'The canaries are ready. Promote them to continue, or roll back.',
   stalled: 'No new allocation became ready before the deadline. Nothing more is replaced until one does.',
 };
+
+/** Why each allocation is on its node, with the scores at that time. The nodes' scores now may differ. */
+function decisions({ placements = [], counts }) {
+  const compared = (row) =>
+    h(
+      'div.soft',
+      `${row.node}: score ${row.score_percent.toFixed(1)}%, ${row.cpu_free_percent}% of CPU and ` +
+        `${row.memory_free_percent}% of memory free, ${row.peers} of this job’s allocations`,
+    );
+  return placements.length > 0 && [
+    table(
+      ['Allocation', 'Node', 'Placed', 'Why it was placed there'],
+      placements.map((each) => [
+        each.allocation,
+        nodeLink(each.node),
+        [dateTime(each.placed_ms), each.decided_by && ` by ${each.decided_by}`],
+        [capital(each.why), each.compared.map(compared)],
+      ]),
+    ),
+    counts.replicas > REASONS_MAX && empty(`Reasons are recorded only for the first ${REASONS_MAX} allocations.`),
+  ];
+}
 
 function placement(explained) {
   const format = { cpu, memory, 'ephemeral-storage': memory };
@@ -64,7 +88,8 @@ function placement(explained) {
     h('p.text', capital(explained.reason)),
     explained.nearest && facts({ 'Nearest fit': [nodeLink(explained.nearest.node), ` (${explained.nearest.change})`] }),
     explained.profile_reason && h('p.text', capital(explained.profile_reason)),
-    rows.length > 0 && table(['Node', 'Result', '#Score', 'Why'], rows),
+    decisions(explained),
+    rows.length > 0 && table(['Node', 'Result now', '#Score now', 'Why'], rows),
     rows.length > 0 && rows.length < explained.counts?.nodes &&
       empty(`Showing ${rows.length} of ${plural(explained.counts.nodes, 'node')}.`),
     explained.replaced?.length > 0 &&

@@ -221,16 +221,21 @@ async def test_job_page_shows_drivers_and_migrations_and_reports_broken_response
         migration | {"phase": "succeeded", "method": "checkpoint", "downtime_ms": 412},
         migration | {"phase": "failed", "error": "the connection broke"},
     ]
+    rival = {"node": "a3", "score_percent": 80.5, "cpu_free_percent": 70, "memory_free_percent": 60, "peers": 1}
+    placement = {"allocation": "default/web.0", "node": "a2", "placed_ms": 0, "decided_by": "n1"}
+    placement |= {"why": "ranked first of 2 nodes", "compared": [rival]}
     cluster = FakeCluster(tmp_path)
     cluster.documents = {
         "/v1/jobs/default/web": {"job": "default/web", "counts": {}, "allocations": [allocation]},
-        "/v1/explain/default/web": {"reason": "placed"},
+        "/v1/explain/default/web": {"reason": "placed", "counts": {"replicas": 11}, "placements": [placement]},
         "/v1/migrations/default/web": {"migrations": migrations},
     }
     async with dashboard(cluster, tmp_path) as client, tab(browser) as page:
         log = PageLog(page)
         await load(page, str(client.make_url(f"/?token={TOKEN}#/jobs/default/web")))
         for text in ("gvisor", "checkpoint", "paused for 412 ms", "the connection broke"):
+            await shows(page, text)
+        for text in ("Ranked first of 2 nodes.", "a3: score 80.5%, 70% of CPU", "only for the first 10 allocations"):
             await shows(page, text)
         assert log.errors == []
 
