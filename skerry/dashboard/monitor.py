@@ -58,6 +58,8 @@ SNAPSHOT_WAIT_S = 0.1
 """How long a snapshot waits for the replicas if they have been polled recently."""
 CURRENT_S = 3.0
 """The age beyond which a response is only the last known state."""
+SIMULTANEOUS_S = 0.1
+"""Responses that arrive within this time count as one moment."""
 PROVISIONAL_TIMEOUT_S = 2.0
 READ_TIMEOUT_S = 5.0
 WRITE_TIMEOUT_S = 15.0
@@ -105,6 +107,8 @@ class Monitor(StatusReader):
         self._views: dict[str, StatusResponse] = {}
         """Each replica's last response."""
         self._seen_s: dict[str, float] = {}
+        self._highest_commit: dict[str, int] = {}
+        """The highest commit index of any replica at the time of each replica's last response."""
         self._has_failed: dict[str, bool] = {}
         self._error: SkerryError | None = None
         """The latest refusal of the dashboard's token or malformed status, unless a valid status has followed."""
@@ -133,6 +137,7 @@ class Monitor(StatusReader):
         if response.status == 200:
             try:
                 self._views[replica], self._seen_s[replica] = response.decode(StatusResponse), _now_s()
+                self._note_highest_commit(replica)
                 self._error = None
             except ResponseInvalid as error:
                 self._has_failed[replica], self._error = True, error
@@ -140,6 +145,17 @@ class Monitor(StatusReader):
             detail = f"the replicas refuse the dashboard's API token: {response.error_detail}"
             hint = "start `skerry ui` with a valid token that is not limited to namespaces"
             self._error = ApiError(response.document | {"detail": detail, "hint": hint}, response.status)
+
+    def _note_highest_commit(self, replica: str) -> None:
+        """Record the highest commit index for `replica`, and for the others that have just responded.
+
+        A slow response puts a replica's polls out of step with the others. Under load, a comparison with later
+        responses would then show a lag for every other replica, even the leader.
+        """
+        highest = max((row.commit_index for row in map(self._own_report, self._views) if row), default=0)
+        for id in self._views:
+            if self._seen_s[replica] - self._seen_s[id] <= SIMULTANEOUS_S:
+                self._highest_commit[id] = highest
 
     def _check_access(self) -> None:
         """Raise the latest error if no replica is usable. One that lags may refuse a token that is only new."""
@@ -224,7 +240,6 @@ class Monitor(StatusReader):
         if id not in self._views:
             return ReplicaView(id=id, process=self._processes.get(id))
         view, report = self._views[id], self._own_report(id)
-        committed = max((row.commit_index for row in map(self._own_report, self._views) if row), default=0)
         return ReplicaView(
             id=id,
             process=self._processes.get(id),
@@ -232,7 +247,7 @@ class Monitor(StatusReader):
             age_s=self._age_s(id),
             role=report.role if report else "removed",
             report=report,
-            lag=committed - report.commit_index if report and responding else None,
+            lag=self._highest_commit[id] - report.commit_index if report and responding else None,
             reaches=[row.id for row in view.replicas if row.id != id and row.role != UNREACHABLE],
             summary=view.summary,
         )

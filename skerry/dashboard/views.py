@@ -25,7 +25,7 @@ class ReplicaView(Struct, frozen=True, kw_only=True):
     Attributes:
         process: None if no supervisor controls it.
         role: That of its `report`, ``removed`` if it no longer lists itself, or None if it has never responded.
-        lag: How far its commit index is behind the highest one, if it is `responding`.
+        lag: How far its commit index is behind the highest one at that time, if it is `responding`.
     """
 
     id: str

@@ -156,7 +156,8 @@ async def test_paths_cannot_leave_their_directory(client, tmp_path):
     await call(client, "scenarios", {"name": "../x", "text": ""}, 400)
 
 
-async def test_state_shows_both_sides_of_a_partition(client, cluster):
+async def test_state_shows_both_sides_of_a_partition(client, cluster, monkeypatch):
+    monkeypatch.setattr(monitor, "SIMULTANEOUS_S", 600.0)
     cluster.views["n1"] = cluster.view("n1", "n1", 1, ["n1"], commit=7)
     cluster.views |= {name: cluster.view(name, "n3", 2, ["n2", "n3"], commit=12) for name in ("n2", "n3")}
     state = await call(client, "state")
@@ -164,6 +165,22 @@ async def test_state_shows_both_sides_of_a_partition(client, cluster):
     assert [(row["role"], row["report"]["term"], row["lag"], row["reaches"]) for row in state["replicas"]] == [
         ("leader", 1, 5, []), ("follower", 2, 0, ["n3"]), ("leader", 2, 0, ["n2"]),
     ]  # fmt: skip
+
+
+async def test_lag_is_not_measured_against_a_later_response(cluster, monkeypatch):
+    backend = LiveBackend("proxy", cluster, cluster, cluster, cluster)
+    replicas = monitor.Monitor(backend)
+
+    async def poll(replica: str, *, at_s: float, commit: int) -> list[int | None]:
+        monkeypatch.setattr(monitor, "_now_s", lambda: at_s)
+        cluster.views[replica] = cluster.view(replica, "n1", 1, cluster.replicas, commit=commit)
+        await replicas._poll_replica(replica)
+        return [replicas._replica(id, responding=True).lag for id in cluster.replicas]
+
+    await poll("n3", at_s=1.0, commit=7)
+    assert await poll("n1", at_s=1.01, commit=10) == [0, None, 3]
+    assert await poll("n2", at_s=1.4, commit=18) == [0, 0, 3]
+    assert await poll("n3", at_s=1.8, commit=7) == [0, 0, 11]
 
 
 async def test_slow_replicas_delay_no_fault_and_keep_their_last_view(client, cluster, monkeypatch):
