@@ -56,7 +56,7 @@ function navigate() {
   const [, name, ...rest] = location.hash.split('/');
   const isApplication = name === 'applications';
   const section = SECTIONS.find((each) => each.name === (isApplication ? 'jobs' : name)) ?? SECTIONS[0];
-  const id = section.item ? rest.filter((part) => /^\w[\w.-]*$/.test(part)).join('/') : '';
+  const id = section.item ? rest.filter((part) => /^\w[\w.=+-]*$/.test(part)).join('/') : '';
   const item = isApplication ? applicationPage : section.item;
   route = { section, id, page: id ? item : section.list, data: null, error: null, times: {} };
   document.title = `${id || section.title} · Skerry`;

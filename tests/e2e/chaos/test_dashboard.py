@@ -257,9 +257,10 @@ async def test_untrusted_text_and_reports_cannot_run_in_the_page(browser, tmp_pa
         "/v1/explain/default/web": {"reason": HOSTILE},
         "/v1/logs/default/web": {"lines": [line], "cursor": "", "current": True},
     }
-    (tmp_path / "run").mkdir()
-    write_result(tmp_path / "run", RunResult(HOSTILE, "pass", (), (), {}, {}, ""))
-    (tmp_path / "run" / "report.html").write_text("""<body><script>
+    run = tmp_path / "version=7.2+fix"  # the page must accept every name that the server does
+    run.mkdir()
+    write_result(run, RunResult(HOSTILE, "pass", (), (), {}, {}, ""))
+    (run / "report.html").write_text("""<body><script>
       try { document.body.append(localStorage.getItem('skerry-token')); } catch { document.body.append('denied'); }
       document.documentElement.dataset.ready = 'yes';</script>""")
     async with dashboard(cluster, tmp_path) as client, tab(browser) as page:
@@ -271,7 +272,7 @@ async def test_untrusted_text_and_reports_cannot_run_in_the_page(browser, tmp_pa
         assert await page.evaluate("document.querySelector('#injected')") is None
         parse = f"try {{ document.body.innerHTML = {json.dumps(HOSTILE)}; }} catch (error) {{ error.name }}"
         assert await page.evaluate(parse) == "TypeError"
-        await page.evaluate("location.hash = '#/runs/run'")
+        await page.evaluate(f"location.hash = '#/runs/{run.name}'")
         await shows(page, f"Runs / {HOSTILE}")
         await load(page, await page.evaluate("document.querySelector('iframe').src"))
         await shows(page, "denied")
