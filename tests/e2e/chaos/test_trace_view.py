@@ -134,6 +134,10 @@ async def test_url_records_the_view_and_keys_move_it(page, written, good):
     first, width = await page.evaluate("[skerry.view.first / 1e6, skerry.view.span * skerry.view.scale / 1e6]")
     assert (round(first, 3), round(width, 3)) == (0.5, 0.25)
     assert await page.evaluate("skerry.run.ref(skerry.state.picked)") == leader.ref
+    # In the dashboard's frame, the page has neither the clipboard nor an address bar.
+    await page.evaluate("() => { navigator.clipboard.writeText = () => Promise.reject(new Error('denied')); }")
+    await press(page, "Copy link")
+    await wait_for_script(page, "document.activeElement.value === location.href", 5)
     await page.evaluate("document.getElementById('chart').focus()")
     await type_key(page, "+")
     assert await page.evaluate("skerry.view.span * skerry.view.scale / 1e6") < 0.2
@@ -330,6 +334,15 @@ async def test_matrix_and_logs_follow_the_cursor(page, written):
     assert (await _rows(page, "matrix"))[0] == "n1 - ✓ ✓"
     assert (await _rows(page, "logs"))[0] == "n1 follower 2 1* 1* 2* 2*"
     assert {"client-n1", "client-n2"} <= set(await page.evaluate(PAINTED))
+
+    # A clipped index reads as another number. The dashboard's frame on a laptop is 1316 by 544 pixels.
+    for width, height, index in ((1316, 544, 999), (844, 390, 111), (1366, 700, 123_456)):
+        await page.set_viewport_size({"width": width, "height": height})
+        await page.evaluate(f"for (const log of skerry.run.logs) log.last.fill({index})")
+        await type_key(page, ">")
+        cells = await page.evaluate("""[...document.querySelectorAll('#logs thead th')]
+          .filter((cell) => cell.scrollWidth <= cell.clientWidth).map((cell) => cell.textContent)""")
+        assert str(index) in cells
 
 
 async def test_a_key_jumps_to_the_first_violation_if_there_is_one(page, written):

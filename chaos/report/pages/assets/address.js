@@ -1,6 +1,6 @@
 // Keep the view in the fragment of the URL, so that a reader can share it with someone who has the same file.
 
-import { $ } from './dom.js';
+import { $, element } from './dom.js';
 import { showLegend } from './legend.js';
 import { TABS } from './panel.js';
 
@@ -78,14 +78,18 @@ export class Address {
     this.#lastHash = location.hash;
   }
 
-  /** Copy the URL of the current view, and say on the button whether that worked. */
+  /** Copy the URL of the current view, or else show it in place of the button. */
   async share(button) {
     this.#save();
     try {
       await navigator.clipboard.writeText(location.href);
       button.textContent = 'Copied';
     } catch {
-      button.textContent = 'Copy it from the address bar';
+      // The dashboard shows the report in a frame, which has neither the clipboard nor an address bar.
+      const field = element('input', { value: location.href, readonly: '', 'aria-label': 'Link to this view' });
+      button.replaceWith(element('label', {}, 'Copy this link: ', field));
+      field.focus();
+      field.select();
     }
   }
 

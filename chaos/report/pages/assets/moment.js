@@ -8,6 +8,7 @@ import { lastUpTo } from './sorted.js';
 /** @import { View } from './view.js' */
 
 const LOG_COLUMNS = 10;
+const UPRIGHT_INDEX_MAX = 999; // a longer index is wider than its column, so page.css turns it sideways
 
 /**
  * Control links have a replica at one end and no workload at the other. An agent of the kind "both" also stands for its
@@ -77,7 +78,7 @@ export class Moment {
         'aria-label': title,
       }, term || '?');
     };
-    return table(
+    const logs = table(
       'Logs',
       'the term of each entry; filled = committed',
       ['index', ...columns.map((index) => index || '…')],
@@ -86,6 +87,8 @@ export class Moment {
         columns.map((index) => cell(state, index)),
       ]),
     );
+    logs.classList.toggle('long', columns.at(-1) > UPRIGHT_INDEX_MAX);
+    return logs;
   }
 
   #role(lane, us) {
