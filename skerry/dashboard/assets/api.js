@@ -11,6 +11,7 @@ export function takeToken() {
   history.replaceState(null, '', location.pathname + location.hash);
 }
 
+export const hasToken = () => Boolean(localStorage.getItem(KEY));
 export const setToken = (token) => localStorage.setItem(KEY, token.replace(/[^\w-]/g, ''));
 
 /** GET a path, or POST `body` to it. Throws an Error with the problem's `status`, `hint` and `outcome`. */

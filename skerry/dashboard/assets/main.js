@@ -1,6 +1,6 @@
 // The frame of the dashboard: login, navigation, theme, keyboard shortcuts and polling.
 
-import { api, setToken, takeToken } from './api.js';
+import { api, hasToken, setToken, takeToken } from './api.js';
 import { h, patch } from './dom.js';
 import { clusterPage } from './cluster.js';
 import { injected } from './effects.js';
@@ -156,6 +156,7 @@ function login() {
         ' prints, or paste it here.',
       ),
       field('Login URL or token', h('input', { name: 'token', type: 'password', required: true, autocomplete: 'off' })),
+      hasToken() && problem({ message: 'The token is wrong, or belongs to another cluster' }),
       h('button.primary', 'Log in'),
     ),
   );

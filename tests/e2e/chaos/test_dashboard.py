@@ -49,6 +49,10 @@ async def test_login_keyboard_and_forms(browser, tmp_path):
         log = PageLog(page)
         await load(page, str(client.make_url("/")))
         await shows(page, "Log in to Skerry")
+        assert await page.get_by_role("alert").count() == 0
+        await page.get_by_label("Login URL or token").fill("wrong")
+        await page.get_by_role("button", name="Log in").click()
+        await shows(page, "The token is wrong")
         assert cluster.requests == []
         log.errors.clear()  # the 401 responses
         await load(page, str(client.make_url(f"/?token={TOKEN}")))
