@@ -96,7 +96,7 @@ def _circumstances(trace: Trace, run: str, first: ClientOperation, affected: Seq
     shown = min(covered, key=lambda operation: _moment(operation).hlc)
     situation = _situation(trace, run, first.client, _moment(shown))
     if situation and shown is not first:
-        situation = f"During a later one, {situation}"
+        situation = f"During a later affected operation, {situation}"
     return [situation, _exchanges(trace, run, [shown])]
 
 

@@ -404,7 +404,7 @@ def test_data_that_crossed_a_cut_while_it_was_being_applied_is_not_told_as_the_c
     text = describe_violation(made.trace(), "r", Verdict(False, "set", "Lost.", affected=affected))
     assert "was cut off from db.1" in text
     assert "received data" not in text
-    assert ("During a later one" in text) == ("it answered on its own" in text) == (len(affected) == 2)
+    assert ("a later affected operation" in text) == ("it answered on its own" in text) == (len(affected) == 2)
 
 
 @pytest.mark.parametrize(("target", "has_background"), [("r/db.0", True), ("n1", False)])
