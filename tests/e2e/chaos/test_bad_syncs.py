@@ -84,6 +84,7 @@ def run(home: Path, mode: str, *, cuts_power: bool = False, scenario: str = SCEN
     return ran.returncode, ran.stderr + ran.stdout
 
 
+@pytest.mark.slow
 def test_store_that_exits_on_a_failed_sync_passes(home: Path) -> None:
     code, output = run(home, "correct")
     assert code == 0, output

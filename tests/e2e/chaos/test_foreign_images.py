@@ -33,6 +33,7 @@ def run_foreign(directory: Path, flags: str | None):
     return run_with_emulator(*command, flags=flags)
 
 
+@pytest.mark.slow
 def test_emulated_image_runs_and_the_result_says_so(tmp_path):
     done = run_foreign(tmp_path, "PF")
     assert done.returncode == 0, done.stdout + done.stderr

@@ -243,6 +243,7 @@ def test_store_that_loses_data_fails_and_the_users_job_is_untouched(cluster, sce
     assert_removed(cluster)
 
 
+@pytest.mark.slow
 def test_search_finds_the_fault_that_makes_a_store_lose_data(cluster, scenario, tmp_path):
     Path(scenario).write_text(SCENARIO.replace('"2500ms"', '"2s"').replace('t = "2s"', 't = "1s"'))
     limits = ("--fault", "kill", "--max-faults", "1", "--repeats", "1")

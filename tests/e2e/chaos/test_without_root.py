@@ -150,7 +150,7 @@ def test_program_in_the_home_directory_is_killed_and_paused_with_its_daemon(home
     assert not leftovers(home)
 
 
-@pytest.mark.parametrize("name", sample(["SIGKILL", "SIGTERM", "SIGINT", "SIGHUP"], ["SIGKILL", "SIGHUP"]))
+@pytest.mark.parametrize("name", sample(["SIGKILL", "SIGTERM", "SIGINT", "SIGHUP"], ["SIGKILL", "SIGHUP"], ["SIGKILL"]))
 def test_signal_during_a_partition_leaves_nothing_behind(home: Path, name: str) -> None:
     number = signal.Signals[name]
     with start(home, "chaos", "run", "store-lost-writes", "--out=out", "--verbose") as process:

@@ -38,6 +38,7 @@ def check_change_of_address(workstation: Workstation) -> None:
     workstation("until skerry exec new -- /bin/true; do sleep 0.2; done; skerry stop new")
 
 
+@pytest.mark.slow
 def test_guide_works_from_empty_machines_to_removal(workstation):
     sections = guide_sections()
     for heading in ("Install Skerry", "Start the replicas", "Start the agents", "Run a job"):

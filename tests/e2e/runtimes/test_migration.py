@@ -17,6 +17,7 @@ from tests.support.images import stock
 pytestmark = [pytest.mark.root, pytest.mark.netns]
 
 
+@pytest.mark.slow
 def test_counter_keeps_its_memory_and_files_and_a_process_is_restarted(tmp_path: Path) -> None:
     with cluster_with_counter(tmp_path) as cluster:
         assert cluster.run("exec", "counter", "--", "sh", "-c", "rm /bin/vi; echo kept >/file").returncode == 0
