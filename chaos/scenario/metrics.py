@@ -220,14 +220,15 @@ def _writable_ms(trace: Trace, attempts: Sequence[Write], healed_ms: int) -> int
 
 def _replacement_metrics(trace: Trace, run: str) -> dict[str, int | None]:
     """Measure how soon replacements started, and their gap or overlap with the attempts they replaced."""
-    found = replacements(trace, run)
-    gaps = [gap for older, newer in found if (gap := gap_ms(older, newer)) is not None]
-    triggers = [(node_trigger(trace, older.node, newer.started), newer) for older, newer in found]
+    replaced = replacements(trace, run)
+    triggers = [(node_trigger(trace, older.node, newer.started), newer) for older, newer in replaced]
+    # `overlap_ms` is a safety budget, so it and the gap also cover the second copies that did not take over.
+    relocated = _relocations(trace, run)
+    gaps = [gap for older, newer in relocated if (gap := gap_ms(older, newer)) is not None]
     return {
-        # A second copy that the original outlasted, such as one that a merge evicted, has replaced nothing.
-        "replaced": sum(has_moved(older, newer) for older, newer in found),
+        "replaced": len(replaced),
         "replaced_ms": max((newer.start_ms - trigger.ms for trigger, newer in triggers if trigger), default=None),
-        "overlap_ms": sum(overlap_ms(older, newer) for older, newer in found) if found else None,
+        "overlap_ms": sum(overlap_ms(older, newer) for older, newer in relocated) if relocated else None,
         "gap_ms": min(gaps, default=None),
     }
 
@@ -267,7 +268,15 @@ def double_run_ms(trace: Trace, run: str) -> int | None:
 
 
 def replacements(trace: Trace, run: str) -> list[tuple[Attempt, Attempt]]:
-    """(replaced attempt, replacement) for the load's allocations that changed node after the first fault."""
+    """Return (replaced attempt, replacement) for the load's allocations that changed node after the first fault.
+
+    A second copy that the original outlasted, such as one that a merge evicted, has replaced nothing.
+    """
+    return [(older, newer) for older, newer in _relocations(trace, run) if has_moved(older, newer)]
+
+
+def _relocations(trace: Trace, run: str) -> list[tuple[Attempt, Attempt]]:
+    """Return (older attempt, newer one) for the load's allocations that started on another node after a fault."""
     start = _start_ms(trace, run)
     return [
         (older, newer)

@@ -247,6 +247,15 @@ def test_metrics_report_replacement_time_and_gap():
     assert sometimes(run.trace, "r")["replaced"]
 
 
+def test_evicted_second_copy_is_an_overlap_but_no_replacement():
+    run = Run().start(0, "a1", 5)
+    run.at(100, "client", "fault", id="r-i:a1", kind="isolate", target="a1")
+    run.start(1000, "a2", 9).end(1400, "a2", 9).end(3000, "a1", 5)
+    found = metrics(run.trace, "r")
+    assert (found["replaced"], found["replaced_ms"], found["overlap_ms"]) == (0, None, 400)
+    assert not sometimes(run.trace, "r")["replaced"]
+
+
 def test_a_restart_on_the_same_node_is_no_replacement():
     run = Run().start(0, "a1", 5)
     run.at(100, "client", "fault", id="r-i:a1", kind="isolate", target="a1")
