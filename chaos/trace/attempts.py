@@ -14,7 +14,9 @@ from msgspec import Struct
 
 from chaos.trace.events import Event, Trace
 from chaos.trace.faults import fault_intervals
+from chaos.trace.members import job_of
 from chaos.trace.migrations import is_paused, is_resumed
+from scheduler.model.provisional import is_provisional
 
 KEEP = "keep"
 REPLACE = "replace"
@@ -40,6 +42,8 @@ class Attempt(Struct, frozen=True):
     """Whether it may keep running without a lease (`on_disconnect: keep`)."""
     replaceable: bool = False
     """Whether the attempt may overlap with its replacement after its node is lost (`on_disconnect: replace`)."""
+    ran_until_job_stop: bool = False
+    """Whether it was still running when its job was stopped."""
 
     @property
     def start_ms(self) -> int:
@@ -96,7 +100,23 @@ def _attempt(trace: Trace, started: Event, ended: Event | None, policies: dict[t
     end_ms = ended.ms if ended is not None else trace.events[-1].ms
     allocation, epoch = started.text("allocation"), started.number("epoch")
     policy = started.get("on_disconnect", policies.get((allocation, epoch)))
-    return Attempt(allocation, epoch, started, ended, end_ms, certain, policy == KEEP, policy == REPLACE)
+    stops = trace.derive(_job_stops).get(job_of(allocation), ())
+    ran_until_job_stop = any(started.ms <= stop.ms <= end_ms for stop in stops)
+    return Attempt(
+        allocation, epoch, started, ended, end_ms, certain, policy == KEEP, policy == REPLACE, ran_until_job_stop
+    )
+
+
+def _job_stops(trace: Trace) -> dict[str, list[Event]]:
+    """Return the first event of each stop, by job. A replica that restarts or catches up traces the stop again."""
+    first: dict[tuple[str, int], Event] = {}
+    for event in trace.kind("job"):
+        if event.get("outcome") == "stopped":
+            first.setdefault((event.text("job"), event.number("index")), event)
+    stops: dict[str, list[Event]] = {}
+    for (job, _), event in first.items():
+        stops.setdefault(job, []).append(event)
+    return stops
 
 
 def _disconnect_policies(trace: Trace) -> dict[tuple[str, int], Any]:
@@ -160,6 +180,10 @@ def relocations(trace: Trace) -> list[tuple[Attempt, Attempt]]:
 
 def has_moved(older: Attempt, newer: Attempt) -> bool:
     """Return whether the newer attempt took over. Otherwise it was a second copy, which the older one outlasted."""
+    both_committed = not is_provisional(older.epoch) and not is_provisional(newer.epoch)
+    if both_committed and older.ran_until_job_stop and newer.ran_until_job_stop:
+        # The job's stop ended both, in an order that only shows which node heard of it first.
+        return True
     if older.ended is None:
         return not older.certain  # its node's trace ends early, so it may have ended at any time
     return newer.ended is None or newer.ended.hlc > older.ended.hlc

@@ -90,7 +90,7 @@ class Replaced(Struct, frozen=True):
     """A copy of an allocation started on `target`, beside or after one on `source`.
 
     Attributes:
-        has_moved: The new copy outlasted the old one.
+        has_moved: The new copy took over: it outlasted the old one, or replaced it until their job was stopped.
         overlap_ms: For how long both ran.
     """
 

@@ -31,6 +31,7 @@ from chaos.trace.facts import (
     ReplicaStates,
     RingChanged,
 )
+from chaos.trace.members import job_of
 from cluster.sharding import ring_of
 from raft.core.events import Role
 from scheduler.controllers.shards import DEAD_S, POLL_S
@@ -87,6 +88,7 @@ class Witness:
         elected_s: When each (replica, term) was first seen leading.
         rings: The owners and the nodes that changed their owner, by epoch.
         acknowledged_s: When each job submission first succeeded at its client, by request ID.
+        stopped_s: When a replica applied a stop of a job, by job.
     """
 
     def __init__(self) -> None:
@@ -95,6 +97,7 @@ class Witness:
         self.processes: list[Process] = []
         self.samples: list[Sample] = []
         self.acknowledged_s: dict[str, float] = {}
+        self.stopped_s: dict[str, list[float]] = {}
         self._open: dict[tuple[str, str, int], Process] = {}
         self._decided_ms: dict[int, int] = {}
         self._due_ns = 0
@@ -112,8 +115,10 @@ class Witness:
         if isinstance(body, dict) and "job" in body and status in (HTTPStatus.OK, HTTPStatus.CREATED):
             self.acknowledged_s.setdefault(body.get("request_id", ""), self._now_s())
 
-    def _on_event(self, _node: str, kind: str, _fields: dict[str, Any]) -> None:
+    def _on_event(self, _node: str, kind: str, fields: dict[str, Any]) -> None:
         now_ns = self._cluster.world.now_ns
+        if kind == "job" and fields.get("outcome") == "stopped":
+            self.stopped_s.setdefault(fields["job"], []).append(self._now_s())
         if kind not in _CHANGES and now_ns < self._due_ns:
             return
         # A fault is traced before it is applied, so look again at the next event.
@@ -279,7 +284,12 @@ def _wrong_replacement(fact: Replaced, witness: Witness) -> str:
     if old is None:
         return f"{fact.allocation} had not run last on {fact.source}"
     is_tie = old.until_s - SLACK_S <= new.until_s <= old.until_s + SLACK_S
-    if not is_tie and fact.has_moved != (new.until_s > old.until_s):
+    # If the job's stop ended both copies, the new one need not have outlasted the old one.
+    stops_s = witness.stopped_s.get(job_of(fact.allocation), ())
+    ended_with_job = any(new.since_s - SLACK_S <= stop_s <= new.until_s + SLACK_S for stop_s in stops_s)
+    could_have_moved = new.until_s > old.until_s or ended_with_job
+    is_true = could_have_moved if fact.has_moved else new.until_s <= old.until_s
+    if not is_tie and not is_true:
         return f"the old copy of {fact.allocation} ran until {old.until_s}, and the new one until {new.until_s}"
     overlap_s = max(0, min(old.until_s, new.until_s, witness.samples[-1].at_s) - new.since_s)
     if abs(overlap_s - fact.overlap_ms / 1000) > SLACK_S + SAMPLE_NS / 1e9:

@@ -256,6 +256,25 @@ def test_evicted_second_copy_is_an_overlap_but_no_replacement():
     assert not sometimes(run.trace, "r")["replaced"]
 
 
+@pytest.mark.parametrize("old_end_ms", [2050, 2900])
+def test_replacement_counts_whichever_copy_the_jobs_stop_ends_first(old_end_ms):
+    run = Run().start(0, "a1", 5)
+    run.at(100, "client", "fault", id="r-i:a1", kind="isolate", target="a1")
+    run.start(1000, "a2", 9).at(2000, "n1", "job", do="stop", job="default/r-0", index=12, outcome="stopped")
+    for end_ms, node, epoch in sorted([(old_end_ms, "a1", 5), (2100, "a2", 9)]):
+        run.end(end_ms, node, epoch)
+    assert metrics(run.trace, "r")["replaced"] == 1
+    assert sometimes(run.trace, "r")["replaced"]
+
+
+def test_replayed_stop_of_an_earlier_job_does_not_make_a_second_copy_a_replacement():
+    stop = {"do": "stop", "job": "default/r-0", "index": 2, "outcome": "stopped"}
+    run = Run().at(0, "n1", "job", **stop).start(50, "a1", 5)
+    run.at(100, "client", "fault", id="r-i:a1", kind="isolate", target="a1")
+    run.start(1000, "a2", 9).at(1200, "n2", "job", **stop).end(1400, "a2", 9).end(3000, "a1", 5)
+    assert metrics(run.trace, "r")["replaced"] == 0
+
+
 def test_a_restart_on_the_same_node_is_no_replacement():
     run = Run().start(0, "a1", 5)
     run.at(100, "client", "fault", id="r-i:a1", kind="isolate", target="a1")
