@@ -8,6 +8,7 @@ from __future__ import annotations
 import errno
 import os
 import platform
+import signal
 import stat
 import struct
 import sys
@@ -51,6 +52,7 @@ def main() -> None:
     while interpreter.is_symlink():
         interpreter = interpreter.parent / interpreter.readlink()
         needed.append(interpreter.parent)
+    signal.signal(signal.SIGHUP, signal.SIG_DFL)  # under nohup it is ignored, which Skerry would respect
     os.umask(0o022)
     os.chown(home, UID, UID)
     syscalls.unshare(syscalls.CLONE_NEWNS | syscalls.CLONE_NEWNET)
