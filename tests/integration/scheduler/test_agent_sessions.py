@@ -237,6 +237,7 @@ async def test_many_allocations_are_placed_within_capacity(
 ) -> None:
     for number, agent in enumerate(agents.values()):
         await join(cluster, agent, cluster.names[number])
+    await cluster.call("GET", "/v1/nodes", via="n1")  # a fresh read: from here on n1 knows all nodes
     await cluster.submit("wide", via="n1", replicas=50, resources={"requests": {"cpu": "50m", "memory": "1Mi"}})
     for agent in agents.values():
         await agent.wait(lambda a: len(a.desired) >= 16)

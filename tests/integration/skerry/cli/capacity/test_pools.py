@@ -40,6 +40,7 @@ async def test_pool_is_overcommitted_filled_and_then_reduced(
 
         try:
             await other.connect(cluster.link_ports["n1"], cluster.link_token)
+            await skerry("node", "ls")  # a fresh read: from here on n2 knows of a1
             refused = await skerry("run", str(file), "--no-wait", code=1)
             assert "move the job to pool default, which contains a1" in refused
             await node.connect(cluster.link_ports["n3"], cluster.link_token, pool="batch")

@@ -53,6 +53,7 @@ async def test_a_profile_is_chosen_for_the_cluster_a_namespace_and_a_job(
         try:
             for node in nodes:
                 await node.connect(cluster.link_ports["n1"], cluster.link_token)
+            await skerry("node", "ls")  # a fresh read: n2 plans a submission with the nodes that it knows
             assert await used("apart") == 3
             assert await skerry("scheduler", "set", "binpack") == "profile of the cluster: set\n"
             assert await used("packed") == 1
