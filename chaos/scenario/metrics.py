@@ -270,7 +270,7 @@ def double_run_ms(trace: Trace, run: str) -> int | None:
 def replacements(trace: Trace, run: str) -> list[tuple[Attempt, Attempt]]:
     """Return (replaced attempt, replacement) for the load's allocations that changed node after the first fault.
 
-    A second copy that the original outlasted, such as one that a merge evicted, has replaced nothing.
+    A second copy that never took over, such as one that a merge evicted, is not a replacement.
     """
     return [(older, newer) for older, newer in _relocations(trace, run) if has_moved(older, newer)]
 

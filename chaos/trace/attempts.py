@@ -16,7 +16,7 @@ from chaos.trace.events import Event, Trace
 from chaos.trace.faults import fault_intervals
 from chaos.trace.members import job_of
 from chaos.trace.migrations import is_paused, is_resumed
-from scheduler.model.provisional import is_provisional
+from chaos.trace.provisional import NOT_ADOPTED, log_position
 
 KEEP = "keep"
 REPLACE = "replace"
@@ -43,7 +43,9 @@ class Attempt(Struct, frozen=True):
     replaceable: bool = False
     """Whether the attempt may overlap with its replacement after its node is lost (`on_disconnect: replace`)."""
     ran_until_job_stop: bool = False
-    """Whether it was still running when its job was stopped."""
+    """Whether the attempt was still running when its job was stopped."""
+    is_committed: bool = True
+    """Whether the attempt is in the Raft log. A provisional attempt is only if a merge has adopted it."""
 
     @property
     def start_ms(self) -> int:
@@ -101,9 +103,17 @@ def _attempt(trace: Trace, started: Event, ended: Event | None, policies: dict[t
     allocation, epoch = started.text("allocation"), started.number("epoch")
     policy = started.get("on_disconnect", policies.get((allocation, epoch)))
     stops = trace.derive(_job_stops).get(job_of(allocation), ())
-    ran_until_job_stop = any(started.ms <= stop.ms <= end_ms for stop in stops)
     return Attempt(
-        allocation, epoch, started, ended, end_ms, certain, policy == KEEP, policy == REPLACE, ran_until_job_stop
+        allocation,
+        epoch,
+        started,
+        ended,
+        end_ms,
+        certain,
+        keeps=policy == KEEP,
+        replaceable=policy == REPLACE,
+        ran_until_job_stop=any(started.ms <= stop.ms <= end_ms for stop in stops),
+        is_committed=log_position(trace, allocation, epoch) != NOT_ADOPTED,
     )
 
 
@@ -179,11 +189,10 @@ def relocations(trace: Trace) -> list[tuple[Attempt, Attempt]]:
 
 
 def has_moved(older: Attempt, newer: Attempt) -> bool:
-    """Return whether the newer attempt took over. Otherwise it was a second copy, which the older one outlasted."""
-    both_committed = not is_provisional(older.epoch) and not is_provisional(newer.epoch)
-    if both_committed and older.ran_until_job_stop and newer.ran_until_job_stop:
+    """Return whether the newer attempt took over. Otherwise it was only a second copy beside the older one."""
+    if older.ran_until_job_stop and newer.ran_until_job_stop:
         # The job's stop ended both, in an order that only shows which node heard of it first.
-        return True
+        return newer.is_committed
     if older.ended is None:
         return not older.certain  # its node's trace ends early, so it may have ended at any time
     return newer.ended is None or newer.ended.hlc > older.ended.hlc

@@ -90,7 +90,7 @@ class Replaced(Struct, frozen=True):
     """A copy of an allocation started on `target`, beside or after one on `source`.
 
     Attributes:
-        has_moved: The new copy took over: it outlasted the old one, or replaced it until their job was stopped.
+        has_moved: The new copy outlasted the old one or, if their job's stop ended both, was committed.
         overlap_ms: For how long both ran.
     """
 

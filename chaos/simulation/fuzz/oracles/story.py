@@ -35,6 +35,7 @@ from chaos.trace.members import job_of
 from cluster.sharding import ring_of
 from raft.core.events import Role
 from scheduler.controllers.shards import DEAD_S, POLL_S
+from scheduler.model.provisional import is_provisional
 
 SAMPLE_NS: Final = 20_000_000
 SLACK_S: Final = 0.002
@@ -48,6 +49,7 @@ class Process:
     """A time in which the kernel of a node ran an attempt. `until_s` is infinite if it ran to the end."""
 
     allocation: str
+    epoch: int
     node: str
     since_s: float
     until_s: float = float("inf")
@@ -159,7 +161,7 @@ class Witness:
             self._open.pop(key).until_s = now_s
         for node, allocation, epoch in running:
             if (node, allocation, epoch) not in self._open:
-                self._open[node, allocation, epoch] = process = Process(allocation, node, now_s)
+                self._open[node, allocation, epoch] = process = Process(allocation, epoch, node, now_s)
                 self.processes.append(process)
 
     def decided_s(self, epoch: int, leader: str) -> float | None:
@@ -284,11 +286,12 @@ def _wrong_replacement(fact: Replaced, witness: Witness) -> str:
     if old is None:
         return f"{fact.allocation} had not run last on {fact.source}"
     is_tie = old.until_s - SLACK_S <= new.until_s <= old.until_s + SLACK_S
-    # If the job's stop ended both copies, the new one need not have outlasted the old one.
+    # If the job's stop ended both copies, their order proves nothing. A provisional copy may not have been adopted.
     stops_s = witness.stopped_s.get(job_of(fact.allocation), ())
     ended_with_job = any(new.since_s - SLACK_S <= stop_s <= new.until_s + SLACK_S for stop_s in stops_s)
     could_have_moved = new.until_s > old.until_s or ended_with_job
-    is_true = could_have_moved if fact.has_moved else new.until_s <= old.until_s
+    could_have_stayed = new.until_s <= old.until_s or (ended_with_job and is_provisional(new.epoch))
+    is_true = could_have_moved if fact.has_moved else could_have_stayed
     if not is_tie and not is_true:
         return f"the old copy of {fact.allocation} ran until {old.until_s}, and the new one until {new.until_s}"
     overlap_s = max(0, min(old.until_s, new.until_s, witness.samples[-1].at_s) - new.since_s)

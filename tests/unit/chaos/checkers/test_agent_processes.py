@@ -20,6 +20,7 @@ from chaos.scenario.metrics import metrics, sometimes
 from chaos.trace.attempts import attempts, gap_ms, overlap_ms, relocations
 from chaos.trace.events import Event, Trace
 from cluster.trace_codes import NoteCode
+from scheduler.model.provisional import PROVISIONAL_BASE
 from testbed.traces.faults import KILLED
 
 START_MS = 1_790_000_000_000
@@ -265,6 +266,20 @@ def test_replacement_counts_whichever_copy_the_jobs_stop_ends_first(old_end_ms):
         run.end(end_ms, node, epoch)
     assert metrics(run.trace, "r")["replaced"] == 1
     assert sometimes(run.trace, "r")["replaced"]
+
+
+@pytest.mark.parametrize("old_end_ms", [2050, 2900])
+@pytest.mark.parametrize("is_adopted", [False, True])
+def test_provisional_copy_that_the_jobs_stop_ends_is_a_replacement_only_if_adopted(is_adopted, old_end_ms):
+    run = Run().start(0, "a1", 5)
+    run.at(100, "client", "fault", id="r-i:a1", kind="isolate", target="a1")
+    run.start(1000, "a2", PROVISIONAL_BASE)
+    if is_adopted:
+        run.at(1900, "n1", "merge", do="adopted", allocation="default/r-0.0", epoch=PROVISIONAL_BASE, index=11)
+    run.at(2000, "n1", "job", do="stop", job="default/r-0", index=12, outcome="stopped")
+    for end_ms, node, epoch in sorted([(old_end_ms, "a1", 5), (2100, "a2", PROVISIONAL_BASE)]):
+        run.end(end_ms, node, epoch)
+    assert sometimes(run.trace, "r")["replaced"] == is_adopted
 
 
 def test_replayed_stop_of_an_earlier_job_does_not_make_a_second_copy_a_replacement():
