@@ -41,6 +41,9 @@ class WithheldRestarts:
         self._by_slot = by_slot
         # An allocation that is in flight or nominated is assumed already.
         waiting = [hold for holds in by_slot.values() for hold in holds if hold.ordinal not in tracker.of(hold.job.id)]
+        tied = (hold for holds in by_slot.values() for hold in holds if hold.is_tied)
+        self._planned = [hold for hold in tied if hold.ordinal in tracker.of(hold.job.id)]
+        """The holds of such allocations with a local volume. An assumption does not keep out another writer."""
         self._lower = sorted(waiting, key=lambda hold: -hold.job.spec.priority)[::-1]
         """The holds that are not assumed yet. The last is next."""
         self._reached: dict[RestartHold, None] = {}
@@ -131,12 +134,15 @@ class WithheldRestarts:
 
     def closed_to(self, job: JobRecord, *, is_holder: bool = False) -> list[int]:
         """Return the nodes where the job would shut out a holder, or take its address or ports."""
-        if not self._assumed:
+        if not (self._assumed or self._planned):
             return []
         rules, count = self._store.restart_holds, len(job.pending) if job.spec.gang else 1
         respected = [hold for hold in self._assumed if not hold.is_shared_within(job)]
         # A holder may move within its own topology domain, or change domains with another holder of its job.
         repelling = [hold for hold in respected if not is_holder or hold.is_tied or hold.job is not job]
+        # Two holders of equal priority must not wait for each other.
+        priority = job.spec.priority + 1 if is_holder else job.spec.priority
+        repelling += [hold for hold in self._planned if hold.job is not job and hold.job.spec.priority >= priority]
         closed = rules.repelled(job, repelling) + skewing(self._store, job, respected)
         by_slot: dict[int, list[RestartHold]] = {}
         for hold in respected:

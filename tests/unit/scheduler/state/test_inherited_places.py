@@ -153,6 +153,28 @@ def test_waiting_job_does_not_shut_a_replacement_out_by_anti_affinity() -> None:
     assert finish(world) == ["web.0"]
 
 
+@pytest.mark.parametrize("priority", [0, -1])
+@pytest.mark.parametrize("conflict", ["volume", "anti-affinity"])
+def test_waiting_job_does_not_shut_out_a_replacement_that_waits_for_its_victims(conflict: str, priority: int) -> None:
+    term = {"topologyKey": "skerry/node", "labelSelector": {"matchLabels": {"skerry/job": "web"}}}
+    apart = {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}}
+    volume = {
+        "volumes": [{"name": "data", "local": {"name": "data"}}],
+        "volumeMounts": [{"name": "data", "mountPath": "/data"}],
+    }
+    own, rival = (volume, volume) if conflict == "volume" else ({}, {"affinity": apart})
+    port = [{"hostPort": 80}]
+    world = Cluster(spec(cpu=100, **own), spec("victim", 100, priority=-5, ports=port))
+    world.submit(spec(cpu=100, release=2, ports=port, **own))
+    world.ends("default/web.0", STOPPED)
+    world.settle()
+    assert stopping(world) == ["default/victim.0"]
+    world.submit(spec("queued", 100, priority=priority, **rival))
+    world.settle()
+    finish(world)
+    assert (live(world, "web"), live(world, "queued")) == (1, 0)
+
+
 def test_ordered_service_does_not_wait_for_a_place_that_waits_for_it() -> None:
     world = two_nodes(spec(**ORDERED, **RECREATE), spec("queued"))
     world.cordon(world.formatted("default/web.0").node)
