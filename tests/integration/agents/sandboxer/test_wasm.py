@@ -54,8 +54,15 @@ async def run(node: Rig, *command: str, **options: Any) -> tuple[Any, str]:
 
 
 def fork_server(node: Rig) -> int:
-    [pid] = [child for child in children(node.client.hello.pid) if command_name(child) == "skerry-wasm-srv"]
+    sandboxer = node.client.hello.pid
+    named = [child for child in children(sandboxer) if command_name(child) == "skerry-wasm-srv"]
+    # A workload's init has the same name until it execs, which may be after its module has started.
+    [pid] = [child for child in named if pid_namespace(child) == pid_namespace(sandboxer)]
     return pid
+
+
+def pid_namespace(pid: int) -> Path:
+    return Path(f"/proc/{pid}/ns/pid").readlink()
 
 
 async def test_module_gets_its_arguments_and_variables(node: Rig) -> None:
