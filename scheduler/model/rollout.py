@@ -114,7 +114,8 @@ def next_step(
         # Only an allocation that becomes ready moves the deadline. None is left to do so, so the deadline restarts.
         phase, deadline_ms, resumes = Phase.ROLLING, None, True
     else:
-        phase, deadline_ms = _progress(update, ready_at[ready & ~fleet.old], began_ms, now_ms, expiry)
+        ready_times, warming_since = ready_at[ready & ~fleet.old], fleet.since_ms[passes & ~ready]
+        phase, deadline_ms = _progress(update, ready_times, warming_since, began_ms, now_ms, expiry)
     warming = ready_at[passes & ~ready]
     due = [int(warming.min())] if len(warming) else []
     if phase is Phase.ROLLING and deadline_ms is not None:
@@ -179,12 +180,22 @@ def _count(flags: NDArray[np.bool_]) -> int:
 
 
 def _progress(
-    update: UpdatePolicy, ready_times: NDArray[np.int64], began_ms: int, now_ms: int, expiry: Callable[[int, int], int]
+    update: UpdatePolicy,
+    ready_times: NDArray[np.int64],
+    warming_since: NDArray[np.int64],
+    began_ms: int,
+    now_ms: int,
+    expiry: Callable[[int, int], int],
 ) -> tuple[Phase, int | None]:
     """Return whether the rollout has stalled, and its deadline."""
     if not update.deadline_ms:
         return Phase.ROLLING, None
     deadline_ms = expiry(max(began_ms, int(ready_times.max(initial=0))), update.deadline_ms)
+    # An allocation that began to pass its probes in time may finish its `ready_ms`. It does not restart the deadline
+    # before that, or a revision that keeps crashing shortly after its start would never stall.
+    in_time = warming_since[warming_since < deadline_ms]
+    if len(in_time):
+        deadline_ms = max(deadline_ms, int(in_time.max()) + update.ready_ms)
     return (Phase.STALLED if now_ms >= deadline_ms else Phase.ROLLING), deadline_ms
 
 

@@ -76,6 +76,36 @@ def test_stalled_rollout_rolls_back_automatically_only_once() -> None:
     assert cluster.state.job_version(WEB) == 3, "what it went back to is not left by itself"
 
 
+def start_replacement_after(delay_ms: int) -> RolloutWorld:
+    """Update a service, and let its first replacement start `delay_ms` into the progress deadline."""
+    cluster = deployed(auto_rollback=True)
+    cluster.submit(web("2", auto_rollback=True))
+    cluster.nodes_act()
+    cluster.now_ms += delay_ms
+    cluster.nodes_act()
+    return cluster
+
+
+def test_replacement_that_starts_just_before_the_deadline_is_not_rolled_back() -> None:
+    cluster = start_replacement_after(ROLLING.deadline_ms - 300)
+    cluster.settle()
+    assert set(cluster.versions().values()) == {"2"}
+
+
+def test_replacement_that_fails_after_the_deadline_within_min_ready_seconds_is_rolled_back() -> None:
+    cluster = start_replacement_after(ROLLING.deadline_ms - 300)
+    cluster.settle(seconds=2)
+    assert cluster.state.job_version(WEB) == 2
+    cluster.settle(broken="2", seconds=2)
+    assert cluster.state.job_version(WEB) == 3
+
+
+def test_replacement_that_starts_after_the_deadline_is_rolled_back() -> None:
+    cluster = start_replacement_after(ROLLING.deadline_ms + 300)
+    cluster.settle()
+    assert set(cluster.versions().values()) == {"1"}
+
+
 def test_automatic_rollback_waits_until_it_fits_in_the_share() -> None:
     cluster = deployed(auto_rollback=True)
     cluster.submit(web("bad", auto_rollback=True))
