@@ -45,7 +45,7 @@ class Attempt(Struct, frozen=True):
     ran_until_job_stop: bool = False
     """Whether the attempt was still running when its job was stopped."""
     is_committed: bool = True
-    """Whether the attempt is in the Raft log. A provisional attempt is only if a merge has adopted it."""
+    """Whether the attempt is in the Raft log. A provisional attempt enters the log when a merge adopts it."""
 
     @property
     def start_ms(self) -> int:

@@ -187,7 +187,11 @@ def _progress(
     now_ms: int,
     expiry: Callable[[int, int], int],
 ) -> tuple[Phase, int | None]:
-    """Return whether the rollout has stalled, and its deadline."""
+    """Return whether the rollout has stalled, and its deadline.
+
+    `ready_times` says when each new allocation became ready. `warming_since` says when the others began to pass their
+    probes, if they are still waiting for ``minReadySeconds``. Both are in Unix milliseconds.
+    """
     if not update.deadline_ms:
         return Phase.ROLLING, None
     deadline_ms = expiry(max(began_ms, int(ready_times.max(initial=0))), update.deadline_ms)

@@ -43,7 +43,10 @@ class WithheldRestarts:
         waiting = [hold for holds in by_slot.values() for hold in holds if hold.ordinal not in tracker.of(hold.job.id)]
         tied = (hold for holds in by_slot.values() for hold in holds if hold.is_tied)
         self._planned = [hold for hold in tied if hold.ordinal in tracker.of(hold.job.id)]
-        """The holds of such allocations with a local volume. An assumption does not keep out another writer."""
+        """The holds of in-flight or nominated allocations that have a local volume.
+
+        The cache counts their capacity as used, but not their volume, so `closed_to` must keep other writers away.
+        """
         self._lower = sorted(waiting, key=lambda hold: -hold.job.spec.priority)[::-1]
         """The holds that are not assumed yet. The last is next."""
         self._reached: dict[RestartHold, None] = {}
