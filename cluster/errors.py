@@ -71,6 +71,12 @@ class ConfigError(SkerryError):
     code = "bad-config"
 
 
+class UnsafePath(SkerryError):
+    """An output would be written through a link, or into a special file, that someone else may have planted."""
+
+    code = "unsafe-path"
+
+
 class PortInUse(SkerryError):
     """Another process already listens on the configured address."""
 

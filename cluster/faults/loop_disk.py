@@ -16,7 +16,6 @@ import shutil
 import stat
 import struct
 import subprocess
-import tempfile
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -24,6 +23,7 @@ from pathlib import Path
 from typing import Final
 
 from cluster.errors import SkerryError
+from cluster.runtime.scratch import temporary_directory
 
 _SHUTDOWN: Final = 0x8004587D
 _NO_LOG_FLUSH: Final = 2
@@ -241,8 +241,8 @@ def why_unavailable(directory: Path | None = None) -> str:
     if not os.access(_LOOP_CONTROL, os.W_OK):
         return "loop devices need root"
     try:
-        with tempfile.TemporaryDirectory(prefix="skerry-loop-", dir=directory) as place:
-            disk = LoopDisk(Path(place, "probe.ext4"), Path(place, "mount"))
+        with temporary_directory("skerry-loop-", directory) as place:
+            disk = LoopDisk(place / "probe.ext4", place / "mount")
             disk.create(16 << 20)
             disk.remove()
     except (OSError, LoopDiskFailed) as error:

@@ -34,7 +34,7 @@ from cluster.identity.principal import Principal, Role, parse_principal
 from cluster.identity.tls import CA, CA_KEY, CERTIFICATE, KEY, link_client_context, server_context
 from cluster.identity.validity import CA_WARNING_S, RENEW_CA_HINT, validity_problem
 from cluster.runtime import linux_fds
-from cluster.runtime.files import sync_path
+from cluster.runtime.files import replace_file
 
 CA_LIFETIME_S = 10 * 365 * 86_400
 PINNED_LIFETIME_S = 2 * 86_400
@@ -53,13 +53,7 @@ log = structlog.get_logger("tls")
 def write_secret(file: Path, text: str) -> None:
     """Replace `file` atomically and durably. It is readable only by the owner."""
     file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    temporary = file.with_name(f"{file.name}.new")
-    with os.fdopen(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "w", encoding="utf-8") as stream:
-        stream.write(text)
-        stream.flush()
-        os.fsync(stream.fileno())
-    temporary.replace(file)
-    sync_path(file.parent)
+    replace_file(file, text.encode(), 0o600, is_durable=True)
 
 
 def fingerprint(certificate_pem: str) -> str:
