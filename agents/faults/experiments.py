@@ -28,9 +28,10 @@ from agents.sandboxer.linux.filesystem import SCRATCH
 from agents.sandboxer.linux.mounts import MEMORY_PREFIX
 from agents.sandboxer.output import TEMPORARY, VAR_TEMPORARY, WORK
 from agents.sandboxer.protocol import MAIN, OUTPUT_DIRECTORY, directory_name, join_name
-from agents.storage.experiment_disks import EXPERIMENTS, ExperimentDisk, delete_tree, disks_in, link_of
+from agents.storage.experiment_disks import EXPERIMENTS, ExperimentDisk, disks_in, link_of
 from cluster.faults.loop_disk import STAMP_INTERVAL_S, LoopDiskFailed, why_unavailable
 from cluster.runtime.files import write_private
+from cluster.runtime.trees import remove_tree
 from scheduler.model.agent_protocol import Key
 from scheduler.model.containers.task import NamedContainer, Task, is_pod, runs_to_completion
 from scheduler.model.types import RestartPolicy
@@ -292,7 +293,7 @@ class Experiments:
         for disk in disks:
             disk.remove()
         if state.has_ended or time.time() - state.since_ns / 1e9 > ABANDONED_AFTER_S:
-            delete_tree(self._root / namespace)
+            remove_tree(self._root / namespace)
             del self._states[namespace]
             self._assertions.pop(namespace, None)
 

@@ -14,6 +14,7 @@ from agents.images.hook import resolve_in
 from agents.prestart.hooks import Launch
 from agents.sandboxer.drivers.microvm.guest import is_static
 from agents.sandboxer.messages import Mount
+from cluster.runtime.files import replacing
 from scheduler.model.agent_protocol import Key
 from scheduler.model.containers.drivers import DRIVERS
 from scheduler.model.containers.task import Task
@@ -121,10 +122,9 @@ def _programs_that_obey_path(busybox: bytes, names: list[str]) -> dict[str, byte
 
 def _replace(file: Path, data: bytes) -> None:
     """Write a program atomically, because the members of an earlier agent may be running it."""
-    staged = file.with_name(".staged")
-    staged.write_bytes(data)
-    staged.chmod(0o755)
-    staged.replace(file)
+    with replacing(file) as program:
+        program.write(data)
+        os.fchmod(program.fileno(), 0o755)
 
 
 def _may_exist(launch: Launch, path: str) -> bool:

@@ -19,6 +19,8 @@ from agents.sandboxer.linux import syscalls
 
 ENTRIES_MAX: Final = 200_000
 DEPTH_MAX: Final = 64
+PATH_BYTES_MAX: Final = 2048
+"""Leaves room in the kernel's PATH_MAX for a ``subPath`` and a file's name."""
 READ_BYTES_MAX: Final = 256 << 20
 """How much one call reads of the files' contents."""
 CHUNK_BYTES: Final = 16 << 10
@@ -31,6 +33,11 @@ class File(Struct, frozen=True):
     root: Path
     relative: str
     status: os.stat_result
+
+    @property
+    def is_unsearched(self) -> bool:
+        """Whether this is a directory that stands for whatever files it holds. See `list_files`."""
+        return stat.S_ISDIR(self.status.st_mode)
 
     @contextmanager
     def open(self, flags: int = os.O_RDONLY) -> Iterator[BinaryIO]:
@@ -55,15 +62,19 @@ def _beneath(root: Path, relative: str) -> Iterator[int]:
 
 
 def list_files(root: Path, sub_path: str, target: str) -> list[File]:
-    """List the regular files at or below `sub_path`, which is mounted at `target`. Raises OSError, also at a limit."""
+    """List the regular files at or below `sub_path`, which is mounted at `target`. Raises OSError, also at a limit.
+
+    A directory that is too deep to search is listed in place of its files. It cannot be opened.
+    """
     files = []
     visited = count(1)
 
     def visit(descriptor: int, parts: tuple[str, ...]) -> None:
-        if next(visited) > ENTRIES_MAX or len(parts) > DEPTH_MAX:
-            raise OSError(f"{target} has more than {ENTRIES_MAX} files, or more than {DEPTH_MAX} levels")
+        if next(visited) > ENTRIES_MAX:
+            raise OSError(f"{target} has more than {ENTRIES_MAX} files")
         status = os.fstat(descriptor)
-        if stat.S_ISREG(status.st_mode):
+        is_too_deep = len(parts) >= DEPTH_MAX or len(os.fsencode("/".join(parts))) > PATH_BYTES_MAX
+        if stat.S_ISREG(status.st_mode) or (stat.S_ISDIR(status.st_mode) and is_too_deep):
             name = os.path.join(target, *parts)
             printable = name if name.isprintable() else ascii(name)[1:-1]
             files.append(File(printable, root, os.path.join(sub_path, *parts), status))

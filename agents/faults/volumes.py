@@ -197,13 +197,16 @@ class VolumeFaults:
         files: dict[tuple[Path, str], File] = {}
         for place in self._places(allocation, kind):
             for file in list_files(Path(place.source), place.sub_path, place.target):
-                files.setdefault((file.root, file.relative), file)
+                # On a disk, only a file that was seen can prove damage. Elsewhere, an unseen one could hide a bug.
+                if kind != "disk" or not file.is_unsearched:
+                    files.setdefault((file.root, file.relative), file)
         return list(files.values())
 
     def _written(self, allocation: str, kind: str) -> list[File]:
-        """Return the files that have changed since the run's clock started."""
+        """Return the files that may have changed since the run's clock started."""
         since_ns = self._experiments.state(allocation).since_ns
-        return [file for file in self._files(allocation, kind) if file.status.st_ctime_ns >= since_ns]
+        files = self._files(allocation, kind)
+        return [file for file in files if file.is_unsearched or file.status.st_ctime_ns >= since_ns]
 
 
 def _prove_cut(

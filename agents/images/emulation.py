@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import struct
 import subprocess
-import tempfile
 from pathlib import Path
 from typing import Final
+
+from cluster.runtime.scratch import temporary_directory
 
 MACHINES: Final = {"amd64": 62, "arm64": 183, "riscv64": 243, "ppc64le": 21}
 """ELF's ``e_machine`` for the little-endian 64-bit architectures, in order of preference."""
@@ -39,11 +40,11 @@ async def can_emulate(architecture: str, scratch: Path) -> bool:
 
 
 def _is_executed(machine: int, scratch: Path) -> bool:
-    with tempfile.TemporaryDirectory(dir=scratch) as root:
-        probe = Path(root, "probe")
+    with temporary_directory("probe-", scratch) as root:
+        probe = root / "probe"
         probe.touch(0o700)
         probe.write_bytes(_HEADER.pack(_IDENTITY, _EXECUTABLE, machine))
-        command, environment = ["chroot", root, "/probe"], {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin"}
+        command, environment = ["chroot", str(root), "/probe"], {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin"}
         try:
             done = subprocess.run(command, env=environment, capture_output=True, timeout=PROBE_TIMEOUT_S)  # noqa: S603
         except (OSError, subprocess.TimeoutExpired):

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from agents.images.emulation import architecture_of, can_emulate
 from agents.images.healthcheck import image_probe
+from agents.images.layouts import layout_problem
 from agents.images.local_registry import LocalRegistry, RegistryAuth
 from agents.images.pull import (
     DiskFault,
@@ -227,6 +228,8 @@ class ImageHook:
         path = Path(os.path.realpath(reference.path))
         if not any(path.is_relative_to(os.path.realpath(allowed)) for allowed in self._settings.layout_dirs):
             raise PullFailed(f"the agent's images.layout_dirs does not include {reference.path}")
+        if problem := layout_problem(path):  # a link could lead out of those directories
+            raise PullFailed(problem)
 
 
 def _default_program_architecture(config: ImageConfig, rootfs: Path) -> str:

@@ -59,6 +59,8 @@ from agents.sandboxer.drivers.microvm import disk as microvm_disk
 from agents.sandboxer.protocol import directory_name
 from agents.slots import SharedSlots
 from cluster.config.settings import ImagesSection
+from cluster.runtime.files import replace_file
+from cluster.runtime.trees import removal_command
 from scheduler.model.agent_protocol import Key
 from scheduler.model.containers.images import NODE_IMAGES_MAX, ImageReference, PullState
 from scheduler.model.shares import namespace_of
@@ -472,7 +474,7 @@ class ImageStore:
             if short:
                 break  # the next call sees how much this has freed
         if garbage := [path for path in self._tmp.iterdir() if path not in self._staging]:
-            await run_tool("rm", "-rf", "--one-file-system", *garbage[:256])
+            await run_tool(*removal_command(*garbage[:256]))
 
     def _is_short(self) -> bool:
         disk = shutil.disk_usage(self._cache)
@@ -498,8 +500,4 @@ def _load(path: Path) -> Image:
 
 
 def _save(path: Path, image: Image) -> None:
-    with (path / f"{METADATA}.new").open("wb") as file:
-        file.write(msgspec.json.encode(image))
-        file.flush()
-        os.fsync(file.fileno())
-    os.replace(file.name, path / METADATA)
+    replace_file(path / METADATA, msgspec.json.encode(image), is_durable=True)

@@ -13,6 +13,7 @@ import msgspec
 
 from agents.network.overlay import NodeCatalog
 from agents.network.policy import LocalWorkload
+from cluster.runtime.files import replacing
 from scheduler.model.networking.catalog import CatalogUpdate
 
 DELTA_BYTES_MIN: Final = 1 << 20
@@ -29,13 +30,11 @@ class Snapshot(NamedTuple):
 
 
 def replace_file(path: Path, data: bytes, mode: int = 0o600) -> None:
-    """Replace a file atomically. Raises OSError."""
+    """Replace a file atomically, after creating its directory. Raises OSError."""
     path.parent.mkdir(parents=True, exist_ok=True)
-    temporary = path.with_name(f"{path.name}.new")
-    with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
+    with replacing(path, mode) as file:
         file.write(data)
-        os.fchmod(file.fileno(), mode)
-    temporary.replace(path)
+        os.fchmod(file.fileno(), mode)  # whatever the umask is
 
 
 def read_workloads(path: Path) -> tuple[LocalWorkload, ...]:

@@ -15,7 +15,7 @@ from agents.sandboxer.protocol import IDENTITY_NAME
 from cluster.compatibility import BASELINE
 from cluster.protocols import Rng
 from cluster.runtime.data_format import is_outdated
-from cluster.runtime.files import sync_path
+from cluster.runtime.files import replace_file
 from cluster.runtime.rng import SystemRng
 from cluster.serialization.decoding import DECODE_ERRORS
 
@@ -86,14 +86,7 @@ class LockedDirectory:
 
     def replace(self, data: bytes, name: str = IDENTITY_NAME) -> None:
         """Replace a file atomically and durably. Raises OSError."""
-        temporary = self._directory / f".{name}.new"
-        fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
-        with os.fdopen(fd, "wb") as file:
-            file.write(data)
-            file.flush()
-            os.fsync(fd)
-        os.replace(temporary, self._directory / name)
-        sync_path(self._directory)
+        replace_file(self._directory / name, data, 0o600, is_durable=True)
 
     def close(self) -> None:
         """Release the lock."""

@@ -29,6 +29,7 @@ from agents.prestart.security_context import apply_security_context
 from agents.sandboxer.messages import Mount
 from agents.sandboxer.protocol import MAIN, directory_name
 from agents.sandboxer.start_errors import is_node_error
+from cluster.runtime.trees import remove_tree
 from scheduler.model.agent_protocol import Assignment, Key
 from scheduler.model.containers.task import (
     Container,
@@ -104,7 +105,7 @@ class SecretFiles:
             copies, directory = f"{volume.name}..*", directory.with_name(volume.name + _version(volume, launch))
             for copy in list(directory.parent.glob(copies)):  # from before the container's restart
                 if copy != directory:
-                    shutil.rmtree(copy)
+                    remove_tree(copy)
         if not directory.exists():
             _check_size(volume, launch, attempt, directory)
             _write_files(directory, volume, launch, owner)
@@ -163,7 +164,7 @@ class SecretFiles:
         kept = {directory_name(*key) for key in live} if self._roots else set()
         ended = [path for root in filter(_is_private, self._roots) for path in root.glob("*") if path.name not in kept]
         for attempt in ended:
-            shutil.rmtree(attempt, ignore_errors=True)
+            remove_tree(attempt, ignore_errors=True)
             yield
         for root in filter(_is_private, self._roots):
             with contextlib.suppress(OSError):  # it is not empty
@@ -290,7 +291,7 @@ def _write_files(directory: Path, volume: Volume, launch: Launch, owner: tuple[i
     """Write a volume's files. The directory appears only when it is complete."""
     group_bits = 0 if _fs_group(launch) is None else stat.S_IRGRP
     partial = directory.with_name("..partial")
-    shutil.rmtree(partial, ignore_errors=True)
+    remove_tree(partial, ignore_errors=True)
     partial.mkdir(parents=True)
     for path, data, mode in files_of(volume, launch):
         file = partial / path
@@ -320,7 +321,7 @@ def _publish(directory: Path, volume: Volume, launch: Launch, owner: tuple[int, 
         _check_size(volume, launch, directory.parents[1], directory)
         if any(str(PurePath(file.path)).startswith("..") for file in files_of(volume, launch)):
             raise PrestartFailed(f"volume {volume.name} has a name that begins with two dots, which is reserved")
-        shutil.rmtree(version, ignore_errors=True)
+        remove_tree(version, ignore_errors=True)
         _write_files(version, volume, launch, owner)
         directory.chmod(0o755)
         os.chown(directory, *owner)
@@ -341,7 +342,7 @@ def _link_files(directory: Path, files: Path, target: PurePath) -> None:
             if entry.name not in wanted:
                 entry.unlink()
         elif is_top and entry.name.startswith(".."):
-            shutil.rmtree(entry)
+            remove_tree(entry)
         elif entry.is_dir():  # it leads to a mount point
             _link_files(entry, files / entry.name, ".." / target / entry.name)
 

@@ -18,6 +18,8 @@ from typing import Final
 
 from agents.sandboxer import output_times
 from agents.sandboxer.linux import syscalls, uids
+from cluster.runtime.files import replace_file
+from cluster.runtime.trees import removal_command
 
 STREAMS: Final = ("stdout", "stderr")
 WORK: Final = "work"
@@ -141,7 +143,7 @@ class Outputs:
     def discard(self, name: str) -> None:
         """Delete an attempt's output and working directory.
 
-        If the workload left files there, a background ``rm`` deletes them, because the tree may be huge or very deep.
+        If the workload left files there, a background process deletes them, because the tree may be huge.
         """
         self._watched.pop(name, None)
         path, work = self.path(name), self.work_dir(name)
@@ -153,7 +155,7 @@ class Outputs:
                 os.rmdir(directory)
         except OSError:
             with contextlib.suppress(OSError):
-                os.posix_spawnp("rm", ["rm", "-rf", "--", path], os.environ)
+                _remove_in_background(path)
 
     def begin_run(self, name: str, restarts: int) -> None:
         """Note where a restart's output begins, and delete the last run's files in the background. Raises OSError."""
@@ -161,15 +163,13 @@ class Outputs:
         with contextlib.suppress(OSError):  # only `logs --previous` needs it
             starts = {run: offsets for run, offsets in run_starts(path).items() if run > restarts - RUNS_KEPT}
             starts[restarts] = [os.stat(os.path.join(path, stream)).st_size for stream in STREAMS]
-            with open(os.path.join(path, f"{RUNS}.new"), "w") as file:
-                json.dump(list(starts.items()), file)
-            os.rename(file.name, os.path.join(path, RUNS))
+            replace_file(os.path.join(path, RUNS), json.dumps(list(starts.items())).encode())
         with contextlib.suppress(FileNotFoundError):
             os.unlink(os.path.join(path, OOM_KILLS))
         trash = f"{self.work_dir(name)}.{time.time_ns()}"
         with contextlib.suppress(FileNotFoundError):
             os.rename(self.work_dir(name), trash)
-            os.posix_spawnp("rm", ["rm", "-rf", "--", trash], os.environ)
+            _remove_in_background(trash)
 
     def check(self) -> None:
         """Record the time of new output in every watched file, and enforce the size limit."""
@@ -220,3 +220,8 @@ def punch(path: str, size: int, keep_bytes: int) -> None:
         os.ftruncate(fd, 0)
     finally:
         os.close(fd)
+
+
+def _remove_in_background(path: str) -> None:
+    command = removal_command(path)
+    os.posix_spawn(command[0], command, os.environ)

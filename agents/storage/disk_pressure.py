@@ -19,6 +19,7 @@ from agents.node.disk_space import HEADROOM_PERCENT, is_full
 from agents.sandboxer.output import TEMPORARY, VAR_TEMPORARY, WORK
 from agents.sandboxer.protocol import OUTPUT_DIRECTORY, directory_name
 from agents.storage.tools import run_tool
+from cluster.runtime.trees import removal_command
 from scheduler.model.agent_protocol import Key
 from scheduler.model.provisional import is_provisional
 from scheduler.model.types import DISK_PRESSURE, Taint, TaintEffect
@@ -117,11 +118,7 @@ class DiskCollector:
             with suppress(OSError):
                 (path / name).rmdir()
         if _has_entries(path):
-            # find(1) handles trees of any depth, and follows neither symlinks nor mounts.
-            delete = ("find", str(path), "-xdev", "-mindepth", "1", "-delete")
-            if not await _succeeds(*delete) and os.geteuid() != 0:
-                await _succeeds("chmod", "-R", "u+rwX", str(path))
-                await _succeeds(*delete)
+            await run_tool(*removal_command(path, keep_top=True))
             log.info("deleted files of an ended attempt", path=str(path), complete=not _has_entries(path))
         self._visited.add(path)
 
@@ -143,8 +140,3 @@ def _has_entries(path: Path) -> bool:
             return not path.is_symlink() and any(entries)
     except OSError as error:
         return isinstance(error, PermissionError)
-
-
-async def _succeeds(*command: str) -> bool:
-    status, _ = await run_tool(*command)
-    return status == 0

@@ -16,6 +16,7 @@ from typing import Final
 import structlog
 
 from cluster.faults.loop_disk import LoopDisk, LoopDiskFailed, remove_probes
+from cluster.runtime.trees import remove_tree
 
 log = structlog.get_logger(__name__)
 
@@ -76,13 +77,13 @@ class ExperimentDisk:
     def remove(self) -> None:
         """Delete the disk."""
         self.close()
-        delete_tree(self._directory)
+        remove_tree(self._directory)
 
     def reset(self, volume: Path) -> None:
         """Replace the files with what Skerry has put into `volume`, such as the image's files."""
         self._resetting.touch()
         self.set_full(False)
-        delete_tree(self.data)
+        remove_tree(self.data)
         self.copy_from(volume)
         self._resetting.unlink()
 
@@ -90,7 +91,7 @@ class ExperimentDisk:
         """Durably add the files of `volume`, and take its owner and mode."""
         # A workload could redirect a copy that goes straight into `data`, but not a rename.
         staging = self.data.with_name("copy")
-        delete_tree(staging)
+        remove_tree(staging)
         _run("cp", "--archive", "--no-target-directory", "--", volume, staging)
         status = staging.stat()
         self.data.mkdir(exist_ok=True)
@@ -176,14 +177,6 @@ def release_disks(agent_directory: Path) -> None:
                 disk.close()
             except (OSError, LoopDiskFailed) as error:
                 log.warning("cannot release a loop disk", why=str(error))
-
-
-def delete_tree(path: Path) -> None:
-    """Delete a workload's files, however deeply they are nested. Raises OSError."""
-    if path.exists():
-        if os.geteuid() != 0:
-            _run("chmod", "-R", "u+rwX", "--", path)
-        _run("rm", "-rf", "--one-file-system", "--", path)
 
 
 def _run(*command: str | Path) -> None:

@@ -1,4 +1,4 @@
-"""Run the system programs that walk directories, such as rm(1) and du(1)."""
+"""Run the programs that walk directories, such as du(1)."""
 
 from __future__ import annotations
 

@@ -42,6 +42,7 @@ from agents.storage.tools import run_tool
 from agents.storage.writable_copies import update_copies
 from cluster.runtime.exits import Eviction, EvictionLimit
 from cluster.runtime.files import sync_path
+from cluster.runtime.trees import removal_command
 from scheduler.model.agent_protocol import Assignment, Key
 from scheduler.model.containers.task import (
     Container,
@@ -332,8 +333,6 @@ class Volumes:
                         _discard(path, root)
             for trash in (root / TRASH for root in roots if (root / TRASH).exists()):
                 await _delete(trash)
-                if os.geteuid() != 0 and trash.exists():
-                    await _run("chmod", "-R", "u+rwX", "--", str(trash))
         except OSError as error:
             log.warning("cannot delete the files of a volume", why=repr(error))
         if not live and self._memory in roots:
@@ -592,7 +591,8 @@ def _discard(path: Path, root: Path) -> None:
 
 
 async def _delete(path: Path) -> None:
-    await _run("rm", "-rf", "--one-file-system", "--", str(path))
+    if os.path.lexists(path):  # noqa: ASYNC240 - it saves a process
+        await _run(*removal_command(path))
 
 
 async def _run(*command: str) -> tuple[int, bytes]:

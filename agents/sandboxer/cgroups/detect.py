@@ -6,7 +6,6 @@ import contextlib
 import json
 import os
 import re
-import shutil
 from dataclasses import dataclass
 from typing import Final
 
@@ -15,6 +14,8 @@ from agents.sandboxer.cgroups.base import CgroupBackend, CgroupError, Limits
 from agents.sandboxer.cgroups.v1 import CONTROLLERS, OPTIONAL, V1, Hybrid
 from agents.sandboxer.cgroups.v2 import V2
 from agents.sandboxer.linux import stopping, syscalls
+from cluster.runtime.files import replace_file
+from cluster.runtime.trees import remove_tree
 
 KINDS: Final = ("auto", "v1", "hybrid", "v2", "none")
 FALLBACK_DIRECTORY: Final = "groups"
@@ -53,7 +54,7 @@ class NoCgroups(CgroupBackend):
 
     def write_identity(self, name: str, identity: bytes) -> None:
         """Replace the identity."""
-        _replace_file(f"{self.path(name)}/identity", identity)
+        replace_file(f"{self.path(name)}/identity", identity)
 
     def members(self, name: str) -> list[int]:
         """Return the live processes in the workload's PID namespace or its main process's session, without init."""
@@ -97,7 +98,7 @@ class NoCgroups(CgroupBackend):
                 raise OSError("this node has neither a cgroup freezer nor PID namespaces")
             if stay_stopped is None:
                 stopped = (pid for pid in self.members(name) if stopping.thread_states(pid) == {"T"})
-                _replace_file(marker, b" ".join(b"%d" % pid for pid in stopped))
+                replace_file(marker, b" ".join(b"%d" % pid for pid in stopped))
             stopping.stop_all(lambda: self.members(name))
         elif stay_stopped is not None:
             stopping.continue_all(pid for pid in self.members(name) if b"%d" % pid not in stay_stopped.split())
@@ -129,7 +130,7 @@ class NoCgroups(CgroupBackend):
         """Remove the cgroup if it exists. Return False if it still has processes."""
         if self.members(name):
             return False
-        shutil.rmtree(self.path(name), ignore_errors=True)
+        remove_tree(self.path(name), ignore_errors=True)
         return True
 
     def remove_tree(self) -> bool:
@@ -148,7 +149,7 @@ class NoCgroups(CgroupBackend):
 
     def save_lease(self, lease: bytes) -> None:
         """Save the lease in a file, because not every file system supports extended attributes."""
-        _replace_file(f"{self._directory}/lease", lease)
+        replace_file(f"{self._directory}/lease", lease)
 
     def load_lease(self) -> bytes | None:
         """Return the lease saved by `save_lease`, or None."""
@@ -166,12 +167,6 @@ def _read_file(path: str) -> bytes | None:
     with contextlib.suppress(OSError), open(path, "rb") as file:
         return file.read()
     return None
-
-
-def _replace_file(path: str, data: bytes) -> None:
-    with open(f"{path}.new", "wb") as file:
-        file.write(data)
-    os.rename(f"{path}.new", path)
 
 
 @dataclass(frozen=True, slots=True)

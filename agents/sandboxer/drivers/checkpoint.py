@@ -21,7 +21,7 @@ import signal
 import socket
 import stat
 import sys
-import tarfile
+import tarfile  # noqa: TID251 - it extracts only after chroot(2)
 import time
 from collections.abc import Callable, Iterator
 from typing import BinaryIO, Final
@@ -32,6 +32,7 @@ from agents.sandboxer.linux import etc, network, syscalls
 from agents.sandboxer.linux.netlink import Netlink
 from agents.sandboxer.linux.uids import BLOCK_SIZE
 from cluster.runtime import linux_fds
+from cluster.runtime.trees import remove_tree
 
 CONTROL: Final = f"{bundle.DIRECTORY}/control"
 IMAGE: Final = f"{bundle.DIRECTORY}/image"
@@ -111,6 +112,8 @@ class Checkpointer:
                     self._receive(stream)
             elif action == migration.RESUME and not self.sandbox:
                 self._restore()
+        except RecursionError:
+            return {"why": "its directories are nested too deeply"}
         except (OSError, ValueError, TypeError, tarfile.TarError) as error:
             return {"why": str(error)[: migration.ERROR_CHARS_MAX]}
         return {"paused_ms": (time.monotonic() - began_s) * 1000}
@@ -150,7 +153,7 @@ class Checkpointer:
             self.sandbox = 0
             self._image = {name: open(f"{directory}/{name}", "rb") for name in os.listdir(directory)}  # noqa: SIM115
         finally:
-            shutil.rmtree(directory)
+            remove_tree(directory)
 
     def _pause(self) -> None:
         self._run("pause")
@@ -207,6 +210,7 @@ class Checkpointer:
             for path in [f"{parent}/{name}" for name in (*directories, *files)]:
                 name = os.path.relpath(path, upper)
                 merged = f"{root}/{name}"
+                os.lstat(path)  # beyond PATH_MAX this raises, whereas the next line would report a deletion
                 if not os.path.lexists(merged):
                     archive.addfile(_whiteout(name))
                 elif _hides_image(path):
@@ -245,7 +249,7 @@ class Checkpointer:
             raise OSError("there is no checkpoint")
         config, pid_file = self._config, f"{bundle.DIRECTORY}/pid"
         if os.path.exists(pid_file):  # a sandbox has run here, and taken the address
-            shutil.rmtree(f"{bundle.DIRECTORY}/state")
+            remove_tree(f"{bundle.DIRECTORY}/state")
             network.restore_address(config.veth)
             self._reconnect()
         os.mkdir(IMAGE, 0o700)
@@ -255,7 +259,7 @@ class Checkpointer:
             options = ("--detach", "--bundle", bundle.DIRECTORY, "--pid-file", pid_file, "--image-path", IMAGE)
             self._run("restore", *options, stdio=(config.stdout, config.stderr), timeout_s=TIMEOUT_S)
         finally:
-            shutil.rmtree(IMAGE)
+            remove_tree(IMAGE)
         with open(pid_file, "rb") as pid:
             self.sandbox = int(pid.read())
         while self._image:
@@ -308,7 +312,7 @@ def _extract(stream: BinaryIO, root: str, uid_base: int) -> None:
             path = f"/{member.name}"
             if os.path.isdir(path) and not os.path.islink(path):
                 if not member.isdir():
-                    shutil.rmtree(path, ignore_errors=True)  # mount points stay
+                    remove_tree(path, ignore_errors=True)  # mount points stay
             elif not _unlink(path):
                 continue
             if not (member.ischr() or member.isblk()):

@@ -35,6 +35,7 @@ from agents.sandboxer.linux import syscalls
 from agents.sandboxer.linux.uids import BLOCK_SIZE
 from agents.sandboxer.messages import Ulimit
 from agents.sandboxer.spec import OCI
+from cluster.runtime.trees import remove_tree
 
 REPLACES: Final = OCI
 SMOKE_MIGRATES: Final = True
@@ -223,7 +224,7 @@ class _Checkpointer(checkpoint.Checkpointer):
             os.mkdir(f"{private}/image")
             yield f"{private}/image"
         finally:
-            shutil.rmtree(private)
+            remove_tree(private)
 
 
 def _prepare_criu() -> None:

@@ -25,6 +25,7 @@ from agents.sandboxer.drivers.base import Child, Driver, SpawnConfig, WarmsUp
 from agents.sandboxer.linux import syscalls
 from agents.sandboxer.messages import Task
 from agents.sandboxer.spec import OCI, PROCESS, TESTING
+from cluster.runtime.trees import remove_tree
 
 MODULES: Final = {
     OCI: "agents.sandboxer.drivers.oci",
@@ -213,9 +214,9 @@ def _smoke_run(
     if program is None:
         raise Unavailable(f"the architecture {platform.machine()} is not supported")
     directory = f"{host.data_dir}/smoke"
-    shutil.rmtree(directory, ignore_errors=True)
+    remove_tree(directory, ignore_errors=True)
     with contextlib.ExitStack() as cleanup:
-        cleanup.callback(shutil.rmtree, directory, ignore_errors=True)
+        cleanup.callback(remove_tree, directory, ignore_errors=True)
         os.makedirs(f"{directory}/image")
         with open(f"{directory}/image/smoke", "wb") as file:
             file.write(program)

@@ -14,6 +14,8 @@ import re
 from dataclasses import dataclass
 from typing import Final
 
+from cluster.runtime.files import replace_file
+
 OFF: Final = "off"
 DEFAULT_RANGE: Final = "1879048192:268304384"
 """0x7000_0000 to 0x7FFD_FFFF: above the ranges of shadow (up to 600,100,000) and systemd (up to 0x6FFF_FFFF)."""
@@ -120,16 +122,7 @@ def claim(uid_range: range, data_dir: str, directory: str = CLAIMS_DIRECTORY) ->
 
 
 def _store(path: str, first: int) -> None:
-    with open(f"{path}.new", "w", encoding="ascii") as file:
-        file.write(f"{first}\n")
-        file.flush()
-        os.fsync(file.fileno())
-    os.replace(f"{path}.new", path)
-    parent = os.open(os.path.dirname(path), os.O_RDONLY | os.O_CLOEXEC)
-    try:
-        os.fsync(parent)
-    finally:
-        os.close(parent)
+    replace_file(path, b"%d\n" % first, is_durable=True)
 
 
 def _lock(directory: str, first: int) -> UidClaim:

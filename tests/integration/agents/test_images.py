@@ -346,3 +346,11 @@ async def test_native_program_with_a_foreign_label_needs_no_emulator(tmp_path: P
     hook = hook_in(tmp_path, layout_dirs=(str(tmp_path),))
     await start(hook, f"oci:{layout}")
     assert not hook.foreign
+
+
+async def test_layout_cannot_link_to_one_outside_the_allowed_directories(tmp_path: Path) -> None:
+    private, layout = busybox(tmp_path / "private"), tmp_path / "allowed/layout"
+    layout.mkdir(parents=True)
+    for name in ("oci-layout", "index.json", "blobs"):
+        (layout / name).symlink_to(private / name)
+    await assert_fails_cleanly(tmp_path, f"oci:{layout}", "is a symbolic link", layout_dirs=(str(layout.parent),))

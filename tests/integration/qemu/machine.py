@@ -56,7 +56,9 @@ MODULES = (
     "cluster/runtime/data_format.py",
     "cluster/runtime/exits.py",
     "cluster/trace_codes.py",
+    "cluster/runtime/files.py",
     "cluster/runtime/linux_fds.py",
+    "cluster/runtime/trees.py",
     "testbed/sandboxer/blocking_client.py",
 )
 CPU = "Nehalem"

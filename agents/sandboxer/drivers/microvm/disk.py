@@ -15,7 +15,7 @@ import os
 import struct
 import subprocess
 import sys
-import tarfile
+import tarfile  # noqa: TID251 - it only packs
 from typing import Final
 
 _OPTIONS: Final = (

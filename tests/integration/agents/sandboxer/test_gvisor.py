@@ -15,10 +15,13 @@ import pytest_asyncio
 
 from agents.health.actions import _execute
 from agents.prestart.hooks import Launch
-from agents.sandboxer.drivers import checkpoint
+from agents.sandboxer.drivers import bundle, checkpoint
 from agents.sandboxer.messages import Mount, WorkloadRecord
+from cluster.errors import SkerryError
+from cluster.runtime.trees import remove_tree
 from testbed.polling import eventually
 from testbed.sandboxer.rig import Rig, assignment, children
+from tests.support.hostile_files import nest
 
 pytestmark = [pytest.mark.root, pytest.mark.asyncio(loop_scope="module")]
 
@@ -92,3 +95,24 @@ async def test_probe_that_cannot_start_does_not_reveal_its_command(node: Rig, tm
         for argument in ("--password=hunter2", "hunter2" * 100):
             failure = await _execute(node.client, record, [program, argument], confidential=True)
             assert failure == "cannot run the command: no such file or directory"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("depth", "name"), [(1100, "d"), (30, "n" * 200)], ids=["levels", "bytes"])
+async def test_workload_with_a_deep_tree_survives_its_failed_migration(
+    node: Rig, tmp_path: Path, depth: int, name: str
+) -> None:
+    (tmp_path / "key").touch()
+    allocation = f"d/deep.{depth}"
+    record = await start(node, allocation, tmp_path, read_only_root=False, incoming=False)
+    await eventually(lambda: lines(record), "it counts", timeout_s=100)
+    nest(Path(record.output, "work", bundle.UPPER, "etc/more"), depth, name)
+    try:
+        with open(os.devnull, "wb") as stream, pytest.raises(SkerryError, match=r"too deeply|name too long"):  # noqa: ASYNC230
+            await node.client.migrate(allocation, 1, "send", stream.fileno())
+        count = len(lines(record))
+        await node.client.migrate(allocation, 1, "resume")
+        await eventually(lambda: len(lines(record)) > count, "it counts again", timeout_s=100)
+    finally:
+        await node.client.stop(allocation, 1, 0)
+        remove_tree(Path(record.output, "work", bundle.UPPER, "etc/more"))

@@ -15,6 +15,8 @@ from agents.faults.volume_files import checksums, describe_losses, list_files
 from agents.faults.volumes import VolumeFaults
 from agents.storage.experiment_disks import ExperimentDisk
 from cluster.faults.effects import NodeAction, NodeEffect
+from cluster.runtime.trees import remove_tree
+from tests.support.hostile_files import nest
 
 MEMBER = "run/db.0"
 FLIP, WIPE = NodeAction(flip_bit=True), NodeAction(wipe=True)
@@ -121,3 +123,21 @@ def test_every_kind_of_loss_is_described(tmp_path: Path) -> None:
         "/c went back to older contents",
         "/a.tmp reappeared",
     ]
+
+
+@pytest.mark.parametrize(("depth", "name"), [(1500, "d"), (30, "n" * 200)], ids=["levels", "bytes"])
+@pytest.mark.parametrize(("action", "effect"), [(FLIP, "/data/wal was flipped"), (WIPE, "erased")])
+async def test_deep_tree_neither_stops_a_fault_nor_hides_a_file_from_it(
+    node: Node, depth: int, name: str, action: NodeAction, effect: str
+) -> None:
+    (node.disk.data / "wal").write_text("data")
+    nest(node.disk.data, depth, name)
+    nest(node.host, depth, name)
+    try:
+        assert "/wal" in checksums([file for file in list_files(node.disk.data, "", "/") if not file.is_unsearched])
+        proof = await node.inject(action)
+        assert effect in proof.text
+        assert ("it did not reach /host/" in proof.problem) == (action == WIPE)  # a flipped bit needs only one file
+    finally:
+        remove_tree(node.disk.data)
+        remove_tree(node.host)
