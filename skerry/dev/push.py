@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gzip
 import json
 import mmap
 import os
@@ -10,9 +9,6 @@ import re
 import shutil
 import subprocess
 import sys
-import tarfile
-import tempfile
-import zlib
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -21,9 +17,12 @@ from typing import BinaryIO
 import msgspec
 from msgspec import Struct
 
+from agents.images.layouts import layout_problem
 from agents.images.local_registry import LocalRegistry
+from cluster.runtime.scratch import temporary_directory
 from scheduler.model.containers.images import DOCKER_HUB, ImageReference, digest_alias, parse_image
 from skerry.client.discovery import read_cluster_info
+from skerry.dev.image_archive import open_archive
 from skerry.dev.registry import PROGRAM, STORAGE
 from skerry.errors import PushFailed, UsageError
 
@@ -31,11 +30,9 @@ ADDRESS_VARIABLE = "SKERRY_IMAGES_LOCAL_REGISTRY"
 LOGIN_VARIABLE = "SKERRY_IMAGES_LOCAL_REGISTRY_PASSWORD_FILE"
 STDIN = "-"
 TIMEOUT_S = 1800
-MANIFEST_BYTES_MAX = 1 << 20
 _PACKAGES = {"skopeo": "skopeo", PROGRAM: PROGRAM, "docker": "docker.io"}
 _BY_ID = "skerry/by-docker-id"
 _NO_SUCH_IMAGE = re.compile(r"no such (image|object)|image not known", re.IGNORECASE)
-_GZIP_MAGIC = b"\x1f\x8b"
 _SOURCE = "source"
 """The image's file or directory is linked under this name, because skopeo cannot take a path that contains a colon."""
 
@@ -45,12 +42,6 @@ class Pushed(Struct, frozen=True):
 
     name: str
     digest: str
-
-
-class _SavedImage(Struct, frozen=True, rename="pascal"):
-    """An entry of ``manifest.json`` in the output of ``docker save``."""
-
-    repo_tags: tuple[str, ...] | None = None
 
 
 def find_registry(directory: Path | None) -> LocalRegistry:
@@ -90,14 +81,13 @@ def push(registry: LocalRegistry, source: str, name: str | None = None) -> list[
     try:
         with _work_directory() as work:
             name = _fetch(source, name, work)
-            _decompress(work / _SOURCE)
             images = _list_images(work / _SOURCE, source, name)
             references = [_parse_name(image_name) for _, image_name in images]
             return [
                 Pushed(_short_name(reference), _copy(location, registry, reference, work))
                 for (location, _), reference in zip(images, references, strict=True)
             ]
-    except (OSError, EOFError, zlib.error) as error:
+    except OSError as error:
         raise PushFailed(f"cannot push {source}: {error}") from None
 
 
@@ -179,8 +169,8 @@ def _inspect(reference: ImageReference, field: str, work: Path) -> str:
 @contextmanager
 def _work_directory() -> Iterator[Path]:
     parent = os.environ.get("TMPDIR") or "/var/tmp"  # noqa: S108  /tmp may be in memory
-    with tempfile.TemporaryDirectory(prefix="skerry-push-", dir=parent) as directory:
-        yield Path(directory)
+    with temporary_directory("skerry-push-", parent) as directory:
+        yield directory
 
 
 def _fetch(source: str, name: str | None, work: Path) -> str | None:
@@ -191,6 +181,8 @@ def _fetch(source: str, name: str | None, work: Path) -> str | None:
         with (work / _SOURCE).open("wb") as archive:
             shutil.copyfileobj(sys.stdin.buffer, archive)
     elif os.path.isfile(source) or os.path.isfile(os.path.join(source, "oci-layout")):
+        if problem := layout_problem(Path(source)):
+            raise UsageError(problem, hint="if you trust the layout, push a copy that `cp -rL` has made")
         (work / _SOURCE).symlink_to(os.path.abspath(source))
     elif source.startswith((".", "/")) or source.endswith((".tar", ".tar.gz", ".tgz")):
         raise UsageError(f"{source} is neither a file nor an OCI layout", hint="check the path")
@@ -202,24 +194,13 @@ def _fetch(source: str, name: str | None, work: Path) -> str | None:
     return name
 
 
-def _decompress(path: Path) -> None:
-    """Replace a gzipped archive with a plain one. Debian 12's skopeo cannot read the former."""
-    if path.is_dir():
-        return
-    with path.open("rb") as file:
-        if file.peek(len(_GZIP_MAGIC)).startswith(_GZIP_MAGIC):
-            path.unlink()  # it may be a link to the user's file, which must not be overwritten
-            with gzip.open(file) as compressed, path.open("xb") as plain:
-                shutil.copyfileobj(compressed, plain)
-
-
 def _list_images(path: Path, source: str, name: str | None) -> list[tuple[str, str]]:
     """Return (skopeo's name for the image, name to push it as) for each image to push."""
     what = "standard input" if source == STDIN else source
-    saved = None if path.is_dir() else _read_saved_images(path, what)
+    saved = None if path.is_dir() else open_archive(path, what)
     images: list[tuple[str, tuple[str, ...]]]
     if saved is None:
-        images = [(f"{'oci' if path.is_dir() else 'oci-archive'}:{_SOURCE}", ())]
+        images = [(f"oci:{_SOURCE}", ())]
     else:
         images = [(f"docker-archive:{_SOURCE}:@{index}", image.repo_tags or ()) for index, image in enumerate(saved)]
     if name is not None:
@@ -229,18 +210,6 @@ def _list_images(path: Path, source: str, name: str | None) -> list[tuple[str, s
     if not images or not all(tags for _, tags in images):
         raise UsageError(f"the image in {what} has no name", hint="name it: skerry image push SOURCE --name myapp:dev")
     return [(location, tag) for location, tags in images for tag in tags]
-
-
-def _read_saved_images(path: Path, what: str) -> list[_SavedImage] | None:
-    """Return the images in the output of ``docker save``, or None for an archive of another kind."""
-    try:
-        with tarfile.open(path) as archive:
-            for member in archive:
-                if os.path.normpath(member.name) == "manifest.json" and (file := archive.extractfile(member)):
-                    return msgspec.json.decode(file.read(MANIFEST_BYTES_MAX), type=list[_SavedImage])
-    except (tarfile.TarError, EOFError, zlib.error, msgspec.DecodeError):
-        raise UsageError(f"{what} is not a complete image archive", hint="create one with `docker save`") from None
-    return None
 
 
 def _parse_name(name: str) -> ImageReference:

@@ -6,6 +6,7 @@ import contextlib
 import gzip
 import json
 import shutil
+import tarfile
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -14,6 +15,7 @@ import pytest
 from chaos.backends.netns.namespaces import Namespace
 from testbed.clusters.dev_cluster import CliCluster
 from testbed.clusters.isolated_cluster import IsolatedCluster, isolated_cluster, isolated_network
+from tests.support.hostile_files import Victim
 from tests.support.images import busybox, docker_archive
 from tests.support.slow_registry import slow_image
 
@@ -65,6 +67,19 @@ def test_pushed_image_runs_and_a_rebuilt_one_replaces_it(cluster: IsolatedCluste
     without_password = cluster.on_node("a1", *copy)
     assert without_password.returncode != 0
     assert "unauthorized" in without_password.stderr
+
+
+def test_link_in_an_oci_archive_is_ignored(cluster: IsolatedCluster, tmp_path: Path) -> None:
+    victim = Victim(tmp_path / "victim")
+    with tarfile.open(tmp_path / "image.tar", "w") as archive:
+        archive.add(busybox(tmp_path / "image", Cmd=["echo", "archived"]), ".")
+        link = tarfile.TarInfo("extra")
+        link.type, link.linkname = tarfile.SYMTYPE, str(victim.directory)
+        archive.addfile(link)
+        archive.addfile(tarfile.TarInfo("extra/file"))
+    cluster.json("image", "push", str(tmp_path / "image.tar"), "--name=myapp:dev")
+    assert victim.is_untouched()
+    assert output_of(cluster, "archived", imagePullPolicy="Always") == ["archived"]
 
 
 @pytest.mark.soak
