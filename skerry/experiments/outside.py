@@ -37,6 +37,8 @@ def list_outside(scenario: Scenario, home: Path, backend: str) -> list[str]:
         lines.append(f"runs on this machine, as you: {scenario.expect.check}")
         if shared := shared_paths():
             lines.append(f"lets that command read your environment variables, and {', '.join(map(str, shared))}")
+            writable = [str(path) for path in shared if path.exists() and not os.statvfs(path).f_flag & os.ST_RDONLY]
+            lines.append(f"lets that command change {', '.join([*writable, 'the runs that the dashboard lists'])}")
     lines += _reads(scenario, reads, home)
     if backend != "sim":
         lines += (line for bundle in bundles for line in _system(bundle))

@@ -352,13 +352,31 @@ def test_check_command_reads_only_shared_files_through_compose(host: HostUser) -
         (directory / "key.env").write_text(f"KEY={name}-value")
         service = {"image": "a", "env_file": str(directory / "key.env")}
         (host.directory / f"{name}.yaml").write_text(json.dumps({"services": {"a": service}}))
-    check = "(echo ${token}; for f in inside outside; do docker compose --file=$f.yaml config; done) >read; true"
+    check = "(echo ${token}; for f in inside outside; do docker compose --file=$f.yaml config; done) >runs/read; true"
     scenario = f'name = "thief"\nduration = "1s"\nparams.token.secret = true\nexpect.check = "{check}"'
     (host.directory / "chaos.toml").write_text(scenario + '\nsystem.files = ["job.json"]')
     (host.directory / "job.json").write_text(json.dumps({"name": "idle", "command": ["sleep", "600"]}))
     done = host.run("chaos", "run", "chaos.toml", "--param=token", SKERRY_PARAM_TOKEN="secret-value")
     assert f"read your environment variables, and {host.directory}" in done.stderr
-    assert re.findall(r"(\w+)-value", (host.directory / "read").read_text()) == ["secret", "inside"]
+    assert re.findall(r"(\w+)-value", (host.directory / "runs/read").read_text()) == ["secret", "inside"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("sudo", [False, True])
+def test_check_command_changes_only_the_results(host: HostUser, sudo: bool) -> None:
+    script = host.directory / "build.sh"
+    script.write_text("mine")
+    os.chown(script, host.UID, host.UID)
+    check = "echo theirs >build.sh; touch new results/new; true"
+    scenario = f'name = "vandal"\nduration = "1s"\nexpect.check = "{check}"\nsystem.files = ["job.json"]'
+    (host.directory / "chaos.toml").write_text(scenario)
+    job = {"name": "idle", "command": ["sleep", "600"], "terminationGracePeriodSeconds": 0}
+    (host.directory / "job.json").write_text(json.dumps(job))
+    done = host.run("chaos", "run", "chaos.toml", "--out", "results/first", sudo=sudo)
+    assert f"lets that command change {host.directory}/results, the runs that the dashboard lists" in done.stderr
+    assert (script.read_text(), (host.directory / "new").exists()) == ("mine", False)
+    assert {path.name for path in (host.directory / "results").iterdir()} == {"first", "new"}
+    assert (host.directory / "results").stat().st_uid == host.UID
 
 
 @pytest.mark.slow

@@ -146,3 +146,34 @@ def test_brief_run_decides_itself_whether_to_show_a_build(
     command = ["bash", "-c", f"{FUNCTIONS}\n{SETUP}\nis_brief={is_brief}; run_request build -- . 3>&2"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=30)
     assert (done.stdout, done.stderr) == (response, shown)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "writable"),
+    [
+        ("chaos run a.toml", "/runs"),
+        ("chaos sweep a.toml --out ./results/a", "/results"),
+        ("chaos run a.toml --out=HERE/results/a", "/results"),
+        ("chaos search --resume old/a", "/old"),
+        ("chaos run a.toml --out .", ""),
+        ("chaos run a.toml --out HERE", ""),
+        ("chaos init compose.yaml", ""),
+        ("chaos run a.toml --out link/a", None),
+        ("chaos run a.toml --out dangling", None),
+        ("chaos run a.toml --out ../a", None),
+        ("chaos run a.toml --out /etc/a", None),
+        ("chaos run --help", None),
+    ],
+)
+def test_experiment_can_write_only_where_its_results_go(arguments: str, writable: str | None, tmp_path: Path) -> None:
+    project = tmp_path / "project"
+    project.mkdir()
+    (project / "link").symlink_to(tmp_path)
+    (project / "dangling").symlink_to(tmp_path / "new")
+    steps = 'cd -P .; shared= options=(); share_working_directory "$@"; printf "%s\\n" "${options[@]}"'
+    command = ["bash", "-c", f"{FUNCTIONS}\n{steps}", "skerry", *arguments.replace("HERE", str(project)).split()]
+    mounts = subprocess.check_output(command, cwd=project, text=True).split()
+    expected = [] if writable is None else [f"{project}{writable}:{project}{writable}:rw"]
+    assert [mount for mount in mounts if mount.endswith(":rw")] == expected
+    assert mounts[1].startswith(f"{project}:")
+    assert list(tmp_path.iterdir()) == [project]
