@@ -32,6 +32,8 @@ from chaos.history.jepsen import Verdict
 from chaos.params import Value
 from chaos.redaction import hide_in
 from chaos.verdict.claims import Claim, decide, objections
+from cluster.runtime.files import replace_file
+from cluster.runtime.links import check_output
 
 RUNS: Final = "runs"
 SCENARIO_FILE: Final = "scenario.toml"
@@ -147,7 +149,7 @@ def worst_verdict(results: Sequence[RunResult], planned: int = 0) -> str:
 
 
 def new_run_directory(runs: Path, label: str) -> Path:
-    """Create and return ``RUNS/TIME-LABEL``, with a numeric suffix if that exists. Raise RunDirectoryError."""
+    """Create and return ``RUNS/TIME-LABEL``, with a numeric suffix if that exists. See `prepare_run_directory`."""
     name = f"{time.strftime('%Y%m%dT%H%M%S')}-{label}"
     for number in itertools.count(1):
         directory = runs / (name if number == 1 else f"{name}-{number}")
@@ -161,7 +163,9 @@ def prepare_run_directory(directory: Path) -> Path:
 
     Raises:
         RunDirectoryError: The directory is not writable, or already holds a run.
+        UnsafePath: See `check_output`.
     """
+    check_output(directory)
     hint = "pass another --out"
     if any(next(directory.glob(pattern), None) for pattern in ("*.jsonl", "*/*.jsonl", f"*/{RESULT_FILE}")):
         raise RunDirectoryError(f"{directory} already contains a trace", hint=f"{hint}, or remove it first")
@@ -175,13 +179,11 @@ def prepare_run_directory(directory: Path) -> Path:
 
 def write_result(directory: Path, result: RunResult) -> None:
     """Write ``result.json`` atomically."""
-    partial = directory / f"{RESULT_FILE}.new"
-    partial.write_bytes(msgspec.json.format(msgspec.json.encode(result)) + b"\n")
-    partial.replace(directory / RESULT_FILE)
+    replace_file(directory / RESULT_FILE, msgspec.json.format(msgspec.json.encode(result)) + b"\n")
 
 
 def publish_results(files: Iterable[Path], runs: Path, label: str, *, is_private_volume: bool = False) -> None:
-    """Copy the files that exist to a new directory under a dashboard's `runs`. Raise OSError or RunDirectoryError."""
+    """Copy the files that exist to a new directory under a dashboard's `runs`. Raise OSError or a SkerryError."""
     copy = new_run_directory(runs, label)
     copy.chmod(0o755)
     for file in filter(Path.exists, files):

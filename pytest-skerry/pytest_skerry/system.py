@@ -219,7 +219,10 @@ class Skerry:
             text = variables[f"SKERRY_PARAM_{name.upper()}"] = value if isinstance(value, str) else json.dumps(value)
             arguments += ["--param", name if text else f"{name}="]
         label = re.sub(r"[^A-Za-z0-9_]+", "-", self._test)[:80].strip("-")
-        directory = self._root / "runs" / f"{time.strftime('%Y%m%dT%H%M%S')}-{label}-{secrets.token_hex(4)}"
+        runs = self._root.resolve() / "runs"
+        if runs.is_symlink():  # Skerry would refuse it too, but the log is written first
+            raise SkerryError(f"{runs} is a symbolic link, and Skerry does not write through one\nhint: remove it")
+        directory = runs / f"{time.strftime('%Y%m%dT%H%M%S')}-{label}-{secrets.token_hex(4)}"
         directory.mkdir(parents=True)
         command = Command([*arguments, "--out", str(directory)], self._root, variables, directory / "skerry.log")
         deployed = System(command, directory, self._home)

@@ -94,14 +94,16 @@ def _read_token(file: str, hint: str) -> str:
 def read_cluster_info(directory: Path) -> dict[str, Any] | None:
     """Return the content of ``dev.json`` if a cluster is running in `directory`, otherwise None.
 
-    A file left by a killed supervisor is ignored, because its lock is no longer held.
+    A file that a killed supervisor left, or that came with a project, is ignored, because its lock is not held.
 
     Raises:
         DevError: The file is corrupt.
     """
     file = directory / "dev.json"
     try:
-        info: dict[str, Any] = json.loads(file.read_text(encoding="utf-8"))
+        # It is opened first, so that another user's cluster is an error, and does not seem to have stopped.
+        with open(os.open(file, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as stream:
+            info: dict[str, Any] | None = json.load(stream) if lock_is_held(directory) else None
     except (FileNotFoundError, NotADirectoryError):
         return None
     except PermissionError:
@@ -109,19 +111,19 @@ def read_cluster_info(directory: Path) -> dict[str, Any] | None:
         raise DevError(f"{file} cannot be read: permission denied", hint=hint) from None
     except (OSError, ValueError) as error:
         raise DevError(f"{file} cannot be read: {error}", hint="is it a `skerry dev` directory?") from None
-    return info if lock_is_held(directory) else None
+    return info
 
 
 def lock_is_held(directory: Path) -> bool:
     """Return whether a supervisor is running in `directory`."""
     try:
-        descriptor = os.open(directory / DEV_LOCK, os.O_RDONLY | os.O_CLOEXEC)
+        descriptor = os.open(directory / DEV_LOCK, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
     except OSError:
         return False
     try:
         fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
     except BlockingIOError:
-        return True
+        return os.fstat(descriptor).st_nlink <= 1  # a planted link could name a file that another program has locked
     finally:
         os.close(descriptor)
     return False

@@ -11,7 +11,6 @@ import contextlib
 import json
 import os
 import re
-import shutil
 import sys
 import time
 from collections import deque
@@ -40,6 +39,8 @@ from chaos.search.results import (
     summarize,
 )
 from cluster.errors import SkerryError
+from cluster.runtime.links import check_output
+from cluster.runtime.trees import remove_tree
 from skerry.errors import DashboardConflict, DashboardError, DashboardNotFound
 
 SAVED = "scenarios"
@@ -172,6 +173,7 @@ class Library:
         text = f"name = {json.dumps(name)}\n{text}".replace("\r\n", "\n")
         folder = self._folder(saved=True)
         parse_scenario(text, str(folder / f"{name}.toml"), confined=True)
+        check_output(folder, depth=0)
         folder.mkdir(parents=True, exist_ok=True)
         if len(list(folder.iterdir())) >= SAVED_MAX:
             raise DashboardConflict(f"{folder} has {SAVED_MAX} scenarios", hint="remove some of them")
@@ -225,7 +227,7 @@ class Library:
                 process.kill()
             await process.wait()
         if process.returncode:
-            await asyncio.to_thread(shutil.rmtree, directory, ignore_errors=True)
+            await asyncio.to_thread(remove_tree, directory, ignore_errors=True)
             reason = output.decode(errors="replace").strip().rpartition("\n")[2][:LINE_LENGTH_MAX]
             raise DashboardError(f"the report could not be written: {reason}")
         return directory.name

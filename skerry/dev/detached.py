@@ -17,9 +17,10 @@ from typing import Any
 from agents.cleanup import has_sandboxer, stop_sandboxer
 from agents.sandboxer.linux.network import Bridge
 from cluster.runtime import linux_fds
+from cluster.runtime.files import write_private
 from skerry.client.discovery import read_cluster_info
 from skerry.dev.control import DevControl
-from skerry.dev.layout import UPLINK, check_format
+from skerry.dev.layout import UPLINK
 from skerry.errors import DevError
 
 START_S = 120.0
@@ -42,9 +43,11 @@ def start_detached(directory: Path, arguments: Sequence[str], on_progress: Calla
     (directory / "dev.json").unlink(missing_ok=True)  # left by a killed supervisor
     directory.parent.mkdir(parents=True, exist_ok=True)
     log_file = supervisor_log(directory)
+    try:
+        write_private(log_file, "")  # it receives the dashboard's login URL
+    except OSError as error:
+        raise DevError(f"cannot create {log_file}: {error.strerror}", hint="pass another --dir") from None
     with log_file.open("ab") as log:  # rotation needs append mode
-        log.truncate(0)
-        os.fchmod(log.fileno(), 0o600)  # it receives the dashboard's login URL
         child = subprocess.Popen(  # noqa: S603  # our own interpreter and arguments
             [sys.executable, "-P", "-m", "skerry", "dev", "--dir", str(directory), *arguments],
             stdin=subprocess.DEVNULL,
@@ -93,15 +96,17 @@ def _show_progress(log_file: Path, lines_shown: int, on_progress: Callable[[str]
 def stop_detached(directory: Path) -> list[str]:
     """Stop the cluster in `directory` and wait for it. Return the manually started processes, which keep running.
 
-    If the cluster's processes were killed, this stops the workloads that they left behind.
+    If the cluster's processes were killed, this stops the workloads that they left behind. That acts on the
+    directory's files, so one that the user names must first pass `check_directory`.
 
     Raises:
         DevError: No cluster is running, or it did not stop in time.
     """
     info = read_cluster_info(directory)
     if info is None:
-        check_format(directory)
-        if any([asyncio.run(_stop_orphans(sorted(directory.glob("*/")))), remove_networks(directory)]):
+        # Without a plan, this is no cluster's directory, and `check_directory` has not checked where it came from.
+        nodes = sorted(directory.glob("*/")) if (directory / "plan.json").exists() else []
+        if any([asyncio.run(_stop_orphans(nodes)), remove_networks(directory)]):
             return []
         raise DevError(f"no cluster runs in {directory}", hint="it has stopped, or --dir names another directory")
     pid = info["supervisor"]

@@ -31,11 +31,11 @@ import secrets
 import socket
 import sys
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 import yaml
-from msgspec import Struct
+from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from agents.node.fingerprint import node_pids
@@ -46,7 +46,9 @@ from cluster.identity.principal import node_token
 from cluster.runtime.data_format import is_outdated
 from cluster.runtime.files import write_private
 from cluster.runtime.installation import SHARE
+from cluster.runtime.links import check_output
 from skerry.dev.credentials import provision
+from skerry.dev.origin import check_origin, mark_origin
 from skerry.errors import DevError
 from skerry.tokens import agent_chaos_token, chaos_token
 
@@ -61,12 +63,14 @@ CPU_DEFAULT, MEMORY_DEFAULT = 1_000, 1 << 30
 """The capacity of each node, in millicores and bytes."""
 REPLICAS_MAX = 9
 AGENTS_MAX = 64
+_Name = Annotated[str, Meta(pattern=r"^[a-z0-9-]+$(?!\n)")]
+"""These names become parts of paths."""
 
 
 class Replica(Struct, frozen=True):
     """One replica's name and ports."""
 
-    id: str
+    id: _Name
     links_port: int
     api_port: int
 
@@ -93,9 +97,9 @@ class ClusterLayout(Struct, frozen=True):
         network_range: The range of the workloads' addresses. It is chosen at the first start.
     """
 
-    cluster: str
+    cluster: _Name
     replicas: tuple[Replica, ...]
-    agents: tuple[str, ...]
+    agents: tuple[_Name, ...]
     links: tuple[Link, ...]
     chaos_port: int
     agent_cpu_millicores: int
@@ -205,7 +209,10 @@ def load_or_make_layout(
 
     Raises:
         DevError: The directory holds a cluster of another size or version, a corrupt layout, or unrelated files.
+            Or it was not created here.
+        UnsafePath: See `check_output`.
     """
+    check_directory(directory)
     file = directory / "plan.json"
     if not file.exists():
         if directory.exists() and any(directory.iterdir()):
@@ -217,13 +224,13 @@ def load_or_make_layout(
         agents = AGENTS_DEFAULT if agents is None else agents
         layout = make_layout(replicas, agents, cpu_millicores or CPU_DEFAULT, memory_bytes or MEMORY_DEFAULT)
         directory.mkdir(parents=True, exist_ok=True)
+        mark_origin(directory)
         write_layout(directory, layout)
         return layout
     try:
         layout = msgspec.json.decode(file.read_bytes(), type=ClusterLayout)
     except msgspec.MsgspecError as error:
         raise DevError(f"{file} is corrupt: {error}", hint="remove the directory to start over") from None
-    check_format(directory)
     if replicas not in (None, len(layout.replicas)) or agents not in (None, len(layout.agents)):
         size = f"{pluralise(len(layout.replicas), 'replica')} and {pluralise(len(layout.agents), 'agent')}"
         raise DevError(
@@ -237,14 +244,17 @@ def load_or_make_layout(
     )
 
 
-def check_format(directory: Path) -> None:
-    """Raise DevError if an older, incompatible version created the cluster in `directory`."""
+def check_directory(directory: Path) -> None:
+    """Raise a SkerryError if `directory` has links, or a cluster that was created elsewhere or by an old version."""
+    check_output(directory)
     if is_outdated(directory / "plan.json"):
         raise DevError(
             f"{directory} holds a cluster of an older version of Skerry, and this version cannot use it",
             hint="pass another --dir, or delete the directory; if its workloads still run, first stop them with "
             "that version's `skerry dev stop`",
         )
+    if (directory / "plan.json").exists():
+        check_origin(directory)
 
 
 def write_layout(directory: Path, layout: ClusterLayout) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 import secrets
-import shutil
 import threading
 import time
 import zlib
@@ -17,6 +16,7 @@ from typing import Final, TypeVar
 from agents.sandboxer.linux import syscalls
 from cluster.faults.effects import NodeAction, NodeEvidence
 from cluster.faults.loop_disk import STAMP_INTERVAL_S, LoopDisk, LoopDiskFailed
+from cluster.runtime.trees import remove_tree
 from raft.storage.segments import SEGMENT_HEADER_BYTES, segment_number
 from skerry.errors import DevError
 
@@ -138,7 +138,7 @@ class ReplicaDisk:
     def _wipe(self) -> int:
         count = len(_files(self._directory))
         target = self._loop_disk.data if self.is_loop else self._directory
-        shutil.rmtree(target)
+        remove_tree(target)
         target.mkdir(mode=0o700)
         if self.is_loop:
             self._loop_disk.sync()  # or the next power cut would bring the files back

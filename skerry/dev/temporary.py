@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
-import shutil
 import signal
 import subprocess
 import sys
@@ -21,6 +20,8 @@ from typing import Final
 
 from agents.cleanup import has_sandboxer
 from cluster.errors import SkerryError
+from cluster.runtime.scratch import temporary_directory
+from cluster.runtime.trees import removal_command, remove_tree
 from skerry.client.discovery import lock_is_held
 from skerry.dev.detached import POLL_S, STOP_S, stop_detached
 from skerry.errors import UsageError
@@ -30,7 +31,7 @@ _PREFIX: Final = "skerry-chaos-"
 
 def new_home() -> Path:
     """Return the path for a cluster, inside a new private directory that also receives the supervisor's log."""
-    return Path(tempfile.mkdtemp(prefix=_PREFIX)) / "cluster"
+    return Path(tempfile.mkdtemp(prefix=_PREFIX)).resolve() / "cluster"
 
 
 @contextlib.contextmanager
@@ -67,13 +68,13 @@ def supervising(home: Path) -> Iterator[None]:
 
 @contextlib.contextmanager
 def private_directory(prefix: str) -> Iterator[Path]:
-    """Like `tempfile.TemporaryDirectory`, but a small process removes the directory even if this one is killed."""
-    with tempfile.TemporaryDirectory(prefix=prefix) as directory:
+    """Like `temporary_directory`, but a small process removes the directory even if this one is killed."""
+    with temporary_directory(prefix) as directory:
         # Its input ends when this process does. In its own session, it survives a signal to the process group.
-        command = ["/bin/sh", "-c", 'read -r line; command -p rm -rf -- "$0"', directory]
+        command = ["/bin/sh", "-c", 'read -r line; exec "$@"', "sh", *removal_command(directory)]
         with subprocess.Popen(command, stdin=subprocess.PIPE, start_new_session=True) as remover:  # noqa: S603
             try:
-                yield Path(directory)
+                yield directory
             finally:
                 remover.kill()
 
@@ -81,7 +82,7 @@ def private_directory(prefix: str) -> Iterator[Path]:
 def _remove_if_stopped(home: Path) -> None:
     """Keep the files of a sandboxer that has not shut down: without them, nothing can stop its workloads."""
     if not lock_is_held(home) and not any(map(has_sandboxer, home.glob("*/"))):
-        shutil.rmtree(home.parent, ignore_errors=True)
+        remove_tree(home.parent, ignore_errors=True)
 
 
 @contextlib.contextmanager

@@ -40,6 +40,8 @@ from chaos.trace.reader import read_trace
 from chaos.verdict.claims import HARNESS, INTERRUPTED, Claim
 from cluster.faults import loop_disk
 from cluster.runtime.clock import SystemClock
+from cluster.runtime.files import replace_file
+from cluster.runtime.trees import remove_tree
 from cluster.telemetry.trace import file_tracer
 from skerry.dev import temporary
 from skerry.dev.build import build_and_push, push_host_images, push_suite_images
@@ -360,8 +362,11 @@ def _describe_failure(error: Exception) -> str:
 
 
 def _keep_logs(home: Path, directory: Path) -> None:
-    if (home / "logs").exists():
-        shutil.copytree(home / "logs", directory / "logs", dirs_exist_ok=True, copy_function=_copy_log)
+    """Copy a temporary cluster's logs into the run directory. A log that cannot be copied must not cost the verdict."""
+    for log in filter(Path.is_file, home.glob("logs/*")):
+        with contextlib.suppress(OSError):
+            (directory / "logs").mkdir(exist_ok=True)
+            replace_file(directory / "logs" / log.name, hide_bytes(log.read_bytes()), log.stat().st_mode & 0o666)
 
 
 def _remove_cluster(home: Path, directory: Path) -> None:
@@ -369,12 +374,7 @@ def _remove_cluster(home: Path, directory: Path) -> None:
     try:
         _keep_logs(home, directory)
     finally:
-        shutil.rmtree(home.parent, ignore_errors=True)
-
-
-def _copy_log(source: str, target: str) -> None:
-    Path(target).touch(os.stat(source).st_mode & 0o666)
-    Path(target).write_bytes(hide_bytes(Path(source).read_bytes()))
+        remove_tree(home.parent, ignore_errors=True)
 
 
 @abortable()

@@ -7,7 +7,6 @@ import fcntl
 import hashlib
 import os
 import shlex
-import shutil
 import time
 from collections import deque
 from collections.abc import Iterator
@@ -39,6 +38,8 @@ from chaos.search.results import (
 from chaos.search.space import Space
 from chaos.system.suites.run import SUITE
 from chaos.verdict.claims import HEALED
+from cluster.runtime.files import replace_file
+from cluster.runtime.trees import remove_tree
 from skerry.experiments.runs import Experiment, Runner
 from skerry.experiments.signals import INTERRUPTION
 
@@ -118,7 +119,7 @@ class SearchDirectory:
         self._recorded = deque(_read_trials(self._directory / TRIALS_FILE))
         self._is_replaying = bool(self._recorded)
         if (saved := read_state(self._directory)) is None:
-            _replace_file(self._directory / BASE_FILE, base)
+            replace_file(self._directory / BASE_FILE, base)
         elif saved.digest != self.state.digest:
             raise SearchInvalid(
                 f"{self._directory / BASE_FILE} was edited, or the search began with another --set or --param",
@@ -148,7 +149,7 @@ class SearchDirectory:
         if INTERRUPTION.is_requested:
             raise KeyboardInterrupt
         directory = self._run_directory(self.state.runs)
-        shutil.rmtree(directory, ignore_errors=True)  # left by a run that was interrupted
+        remove_tree(directory, ignore_errors=True)  # left by a run that was interrupted
         system = self._base.system
         if system is not None and self.state.phase == "baseline" and self._space.sync_points.kinds:
             system = replace(system, count_syncs=True)
@@ -167,7 +168,7 @@ class SearchDirectory:
             with (self._directory / TRIALS_FILE).open("ab") as file:
                 file.write(msgspec.json.encode(trial) + b"\n")
         if trial.verdict in discarded and trial.began:
-            shutil.rmtree(directory)
+            remove_tree(directory)
         return trial
 
     def _trial(self, result: RunResult, schedule: Schedule) -> Trial:
@@ -210,25 +211,18 @@ class SearchDirectory:
                 lesson = f"{finding.expectation} fails without any fault."
             minimal = replace(self._base, at=trial.schedule, seed=trial.seed, verdict="fail", lesson=lesson)
             heading = f"# Run it with: skerry chaos run {MINIMAL_FILE} --backend {self.state.options.backend}\n"
-            _replace_file(self._directory / MINIMAL_FILE, (heading + format_scenario(minimal)).encode())
+            replace_file(self._directory / MINIMAL_FILE, (heading + format_scenario(minimal)).encode())
             self._publish_report(trial.number)
             self._published = trial
         elif finding is None and self.state.undecided_run is not None and not (self._directory / REPORT_FILE).exists():
             self._publish_report(self.state.undecided_run)
-        _replace_file(self._directory / STATE_FILE, msgspec.json.format(msgspec.json.encode(self.state)) + b"\n")
+        replace_file(self._directory / STATE_FILE, msgspec.json.format(msgspec.json.encode(self.state)) + b"\n")
 
     def _publish_report(self, number: int) -> None:
         (self._directory / REPORT_FILE).unlink(missing_ok=True)
         with contextlib.suppress(FileNotFoundError):  # the run could not write one, and said so
             report = self._run_directory(number) / REPORT_FILE
-            _replace_file(self._directory / REPORT_FILE, report.read_bytes(), report.stat().st_mode & 0o666)
-
-
-def _replace_file(file: Path, data: bytes, mode: int = 0o666) -> None:
-    partial = file.with_name(f"{file.name}.new")
-    partial.touch(mode)
-    partial.write_bytes(data)
-    partial.replace(file)
+            replace_file(self._directory / REPORT_FILE, report.read_bytes(), report.stat().st_mode & 0o666)
 
 
 def _read_trials(file: Path) -> list[Trial]:

@@ -19,7 +19,7 @@ import pytest
 from chaos.backends.toxiproxy_client import ToxicCall, ToxiproxyClient
 from cluster.runtime import linux_fds
 from skerry.dev.control import DevCluster
-from skerry.dev.layout import ClusterLayout, make_layout
+from skerry.dev.layout import ClusterLayout, load_or_make_layout
 from testbed.clusters.dev_cluster import COMMAND_S, EXAMPLES, CliCluster
 from testbed.polling import until
 
@@ -278,9 +278,7 @@ def test_stop_reports_a_manually_started_agent(tmp_path):
 
 def test_startup_failure_is_reported_once(tmp_path):
     cluster = CliCluster(tmp_path / "c")
-    cluster.directory.mkdir()
-    plan = make_layout(1, 0, 1000, 1 << 30)
-    (cluster.directory / "plan.json").write_bytes(msgspec.json.encode(plan))
+    plan = load_or_make_layout(cluster.directory, 1, 0, None, None)
     with socket.create_server(("127.0.0.1", plan.chaos_port)):
         error = cluster.json("dev", "--detach", code=1)["error"]
     assert error["message"] == (

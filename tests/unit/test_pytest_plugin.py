@@ -7,6 +7,7 @@ import sys
 
 import pytest
 
+from tests.support.hostile_files import Victim
 from tests.support.pytest_plugin import run_pytest
 
 COMMAND = """
@@ -125,6 +126,14 @@ def test_verdict_counts_even_if_no_report_was_made_for_it(tmp_path):
     output = run_pytest(tmp_path, f"{sys.executable} -S command.py", "-rA", "--tb=no")
     errors = [line.split()[1] for line in output.splitlines() if line.startswith("ERROR")]
     assert errors == ["test_it.py::test_late", "test_it.py::test_retried[fail]"], output
+
+
+def test_planted_link_does_not_redirect_the_runs(tmp_path):
+    victim = Victim(tmp_path / "victim")
+    (tmp_path / "runs").symlink_to(victim.directory)
+    (tmp_path / "test_it.py").write_text("def test_it(skerry): skerry.deploy('pass')")
+    assert "runs is a symbolic link" in run_pytest(tmp_path, "true")
+    assert victim.is_untouched()
 
 
 def test_similar_names_get_directories_of_their_own(project):

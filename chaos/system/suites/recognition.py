@@ -17,6 +17,8 @@ from scheduler.jobspec.manifest import Bundle, Json
 MARKER: Final = "opt/antithesis/test"
 CLUSTER_SIZE_MIN: Final = 3
 DIRECTORIES_MAX: Final = 5000
+DEPTH_MAX: Final = 100
+"""`os.walk` recurses."""
 DOCKERFILE_BYTES_MAX: Final = 256 << 10
 
 _CLIENT_NAME: Final = re.compile(r"\b(client|workload|driver|test|tester|checker|composer|control|load)s?\d*\b")
@@ -101,6 +103,8 @@ def _has_suite_nearby(file: Path) -> bool:
     walk = itertools.chain.from_iterable(map(os.walk, dict.fromkeys((project, repository))))
     for directory, subdirectories, names in itertools.islice(walk, DIRECTORIES_MAX):
         subdirectories[:] = [name for name in subdirectories if name not in _SKIPPED_DIRECTORIES]
+        if directory.count(os.sep) >= DEPTH_MAX:
+            subdirectories.clear()
         for name in names:
             if name.startswith(DRIVERS) or (_DOCKERFILE.search(name) and _installs_commands(Path(directory, name))):
                 return True

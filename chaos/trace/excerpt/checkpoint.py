@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import math
 import os
-import tempfile
 from collections.abc import Callable, Iterable, Mapping
 from itertools import islice
 from pathlib import Path
@@ -25,6 +24,7 @@ from chaos.redaction import hide_in
 from chaos.trace.events import Event, Incarnation, Trace
 from chaos.trace.excerpt.compaction import compact
 from chaos.trace.reader import EVENTS_MAX, FILES_MAX, PAST_FIELD, read_appended
+from cluster.runtime.scratch import temporary_directory
 
 FORMAT: Final = 3
 """Raise it with the trace's version, and when `compact` begins to keep more: older checkpoints lack that evidence."""
@@ -60,7 +60,7 @@ def load_checkpoint(file: Path) -> Checkpoint:
 def save_checkpoint(file: Path, checkpoint: Checkpoint) -> None:
     """Replace a checkpoint atomically, because runs may overlap. Raises OSError."""
     file.parent.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(dir=file.parent, prefix=".") as directory:
+    with temporary_directory(".", file.parent) as directory:
         new = Path(directory, file.name)
         new.touch(0o600)
         new.write_bytes(msgspec.json.encode(checkpoint))

@@ -20,6 +20,7 @@ import msgspec
 
 from chaos.errors import TraceUnreadable
 from chaos.trace.packets.model import Address, Capture, CaptureInfo, Gap, Sighting
+from cluster.runtime.files import replacing
 
 FILE_BYTES_MAX: Final = 1 << 30
 BLOCK_BYTES_MAX: Final = 16 << 20
@@ -43,18 +44,12 @@ _IPV4_INTERFACE: Final = struct.pack("<HHI", 228, 0, 0)
 
 def write_capture(path: Path, capture: Capture) -> None:
     """Write a capture atomically. Payloads may hold passwords, so only the owner can read them. Raises OSError."""
-    partial = path.with_name(f"{path.name}.new")
-    try:
-        partial.touch(0o600 if capture.info.has_payloads else 0o666)
-        with partial.open("wb") as file:
-            header_bytes = file.write(_section(capture.info, 0))
-            file.writelines(_section_body(capture))
-            body_bytes = file.tell() - header_bytes
-            file.seek(0)
-            file.write(_section(capture.info, body_bytes))
-        partial.replace(path)
-    finally:
-        partial.unlink(missing_ok=True)
+    with replacing(path, 0o600 if capture.info.has_payloads else 0o666) as file:
+        header_bytes = file.write(_section(capture.info, 0))
+        file.writelines(_section_body(capture))
+        body_bytes = file.tell() - header_bytes
+        file.seek(0)
+        file.write(_section(capture.info, body_bytes))
 
 
 def _section(info: CaptureInfo, body_bytes: int) -> bytes:

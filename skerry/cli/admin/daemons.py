@@ -30,6 +30,7 @@ from scheduler.model.features.traffic import GatewayName
 from skerry.cli.admin.config import load_settings, settings_options
 from skerry.cli.common import Target, target_options
 from skerry.cli.output import progress
+from skerry.cli.paths import DaemonPath
 from skerry.cli.security.enrolment import with_identity
 from skerry.errors import UsageError
 
@@ -139,7 +140,7 @@ def mutations_by_role(breaks: tuple[str, ...]) -> dict[str, list[str]]:
 
 @click.command()
 @click.option("--id", "id_", help="This replica's ID, such as n1.  [config: replica.id]")
-@click.option("--dir", "directory", type=click.Path(path_type=Path), help="Data directory.  [config: replica.data_dir]")
+@click.option("--dir", "directory", type=DaemonPath(), help="Data directory.  [config: replica.data_dir]")
 @click.option(
     "--listen-links", help="HOST:PORT for connections from replicas and agents.  [config: replica.listen_links]"
 )
@@ -198,7 +199,7 @@ def replica(
 @click.command()
 @click.option("--id", "id_", help="This node's ID, such as a1.  [config: agent.id]")
 @click.option("--pool", help="This node's pool.  [config: agent.pool; default: default]")
-@click.option("--dir", "directory", type=click.Path(path_type=Path), help="Data directory.  [config: agent.data_dir]")
+@click.option("--dir", "directory", type=DaemonPath(), help="Data directory.  [config: agent.data_dir]")
 @click.option("--join", "replicas", help="Link addresses of the replicas, comma-separated.  [config: agent.replicas]")
 @click.option(
     "--cleanup",
@@ -305,8 +306,12 @@ _FILE = click.Path(path_type=Path, dir_okay=False)
     metavar="SECONDS",
     help="How long requests and WebSockets may continue after SIGTERM.",
 )
-@click.option("--catalog-file", type=_FILE, help="Save the catalog here, to restart while the replicas are down.")
-@click.option("--trace-dir", type=click.Path(path_type=Path, file_okay=False), help="Write a trace to this directory.")
+@click.option(
+    "--catalog-file",
+    type=DaemonPath(dir_okay=False),
+    help="Save the catalog here, to restart while the replicas are down.",
+)
+@click.option("--trace-dir", type=DaemonPath(file_okay=False), help="Write a trace to this directory.")
 @die_with_option
 @target_options
 def gateway(target: Target, parent_pid: int | None, **options: Any) -> int:

@@ -19,6 +19,7 @@ from scheduler.server.restore import DirectoryOwner, RestoreResult, inspect
 from skerry.cli.admin.config import load_settings, settings_options
 from skerry.cli.common import Target, call, output_option, print_result, target_options
 from skerry.cli.output import echo, escape_controls, print_json, progress, spinner, update_spinner
+from skerry.cli.paths import OUTPUT_FILE, DaemonPath
 from skerry.cli.security.enrolment import with_identity
 from skerry.client.client import Client
 from skerry.errors import UsageError
@@ -27,9 +28,9 @@ from skerry.errors import UsageError
 def data_dir_options(command: Callable[..., Any]) -> Callable[..., Any]:
     """Add the options that identify a replica's data directory."""
     command = click.option("--id", "id_", help="The replica's ID, such as n1.  [config: replica.id]")(command)
-    command = click.option(
-        "--dir", "directory", type=click.Path(path_type=Path), help="Data directory.  [config: replica.data_dir]"
-    )(command)
+    command = click.option("--dir", "directory", type=DaemonPath(), help="Data directory.  [config: replica.data_dir]")(
+        command
+    )
     command = click.option(
         "--tls-dir", help="The replica's TLS directory, which names the cluster.  [config: security.tls_dir]"
     )(command)
@@ -37,7 +38,7 @@ def data_dir_options(command: Callable[..., Any]) -> Callable[..., Any]:
 
 
 @click.command()
-@click.option("--out", required=True, type=click.Path(path_type=Path, dir_okay=False), help="File to write.")
+@click.option("--out", required=True, type=OUTPUT_FILE, help="File to write.")
 @target_options
 def backup(target: Target, out: Path) -> int:
     """Save the state of a running cluster to a file.

@@ -17,6 +17,7 @@ from cluster.serialization.encoding import without_defaults
 from scheduler.model.features.learning import PolicyModel
 from skerry.cli.common import Target, call, output_option, print_result, target_options
 from skerry.cli.output import echo, print_json, print_note, print_table, progress
+from skerry.cli.paths import OutputPath
 from skerry.errors import UsageError
 from skerry.replay.description import read_description
 from skerry.replay.files import read_csv, read_model
@@ -49,7 +50,7 @@ def policy() -> None:
 @policy.command()
 @_episodes
 @_cluster
-@click.option("--out", type=_PATH, default="policy.json", show_default=True, help="Where the model goes.")
+@click.option("--out", type=OutputPath(), default="policy.json", show_default=True, help="Where the model goes.")
 @click.option(
     "--algorithm",
     type=click.Choice(["q-learning", "ppo"]),
@@ -139,7 +140,7 @@ def evaluate(file: Path, episodes: Sequence[str], cluster: Path, allow_seen: boo
 @click.option("--horizon", type=click.IntRange(1, 16), default=3, show_default=True, help="Steps to forecast.")
 @click.option("--updates", type=click.IntRange(1, 100_000), default=1000, show_default=True, help="Gradient steps.")
 @click.option("--seed", type=_SEED, default=0, show_default=True, help="The same seed gives the same model.")
-@click.option("--out", type=_PATH, default="lstm.json", show_default=True, help="Where the model goes.")
+@click.option("--out", type=OutputPath(), default="lstm.json", show_default=True, help="Where the model goes.")
 def train_forecast(
     file: Path, column: str, step: int, seasons: Sequence[int], horizon: int, updates: int, seed: int, out: Path
 ) -> None:

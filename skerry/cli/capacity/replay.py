@@ -10,11 +10,13 @@ from pathlib import Path
 import click
 import structlog
 
+from cluster.runtime.links import check_output
 from scheduler.engine.inputs import Profile
 from scheduler.engine.profiles import BUILT_IN
 from scheduler.server.main import load_profiles
 from skerry.cli.common import output_option
 from skerry.cli.output import print_json, print_table, progress
+from skerry.cli.paths import OutputPath
 from skerry.errors import UsageError
 from skerry.replay.description import POLICIES_MAX, read_description
 from skerry.replay.example import write_example
@@ -38,7 +40,9 @@ _PATH = click.Path(path_type=Path)
     help="A policy of the cluster file, or a profile. Repeatable; the first is the baseline. Default: all policies of "
     "the file, or else spread and binpack.",
 )
-@click.option("--report", type=_PATH, default="replay.html", show_default=True, help="Where the HTML report goes.")
+@click.option(
+    "--report", type=OutputPath(), default="replay.html", show_default=True, help="Where the HTML report goes."
+)
 @click.option("--example", is_flag=True, help="Write a small example to ./replay-example and replay it.")
 @output_option
 def replay(
@@ -55,7 +59,9 @@ def replay(
       skerry replay jobs.swf.gz --cluster cluster.toml --policy spread --policy binpack
     """
     if example and not workloads and cluster is None:
-        with _writing(directory := Path("replay-example")):
+        directory = Path("replay-example")
+        check_output(directory)
+        with _writing(directory):
             cluster, workloads = write_example(directory)
         progress(f"running: skerry replay {' '.join(map(str, workloads))} --cluster {cluster}")
     elif example or not workloads or cluster is None:

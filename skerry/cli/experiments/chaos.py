@@ -6,7 +6,6 @@ import asyncio
 import os
 import re
 import sys
-import tempfile
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
@@ -43,7 +42,8 @@ from chaos.scenario.writer import with_secret_references
 from chaos.search.results import BASE_FILE, MINIMAL_FILE, STATE_FILE, SearchOptions, SearchState, read_state, summarize
 from chaos.search.space import Limits, Space
 from chaos.trace.reader import CAPTURE_FILE
-from cluster.errors import SkerryError
+from cluster.errors import SkerryError, UnsafePath
+from cluster.runtime.scratch import temporary_directory
 from scheduler.jobspec.local_files import shared_paths
 from skerry.cli.admin.daemons import break_option
 from skerry.cli.common import (
@@ -56,6 +56,7 @@ from skerry.cli.experiments.chaos_init import init_scenario
 from skerry.cli.experiments.proxy import proxy
 from skerry.cli.experiments.verdict import print_result
 from skerry.cli.output import escape_controls, print_json, print_table, progress
+from skerry.cli.paths import OUTPUT_DIRECTORY
 from skerry.client.discovery import DEV_DIRECTORY, read_cluster_info, token_from_environment
 from skerry.dev.control import DevCluster, RemoteCluster, chaos_token_for, connect_remote
 from skerry.errors import FAILED, OK, UNKNOWN, NoProcessControl, UsageError
@@ -154,7 +155,7 @@ def experiment_options(command: Callable[..., Any]) -> Callable[..., Any]:
         click.option("--temporary", is_flag=True, help="Start a temporary cluster even if another one is running."),
         click.option(
             "--out",
-            type=click.Path(path_type=Path, file_okay=False),
+            type=OUTPUT_DIRECTORY,
             help="Directory for the results.  [default: a new one under runs/, in the `skerry dev` directory if any]",
         ),
         break_option,
@@ -242,7 +243,8 @@ class ExperimentOptions(msgspec.Struct, frozen=True):
         """Create and return `--out`, or a new directory under ``runs/``."""
         if self.out is not None:
             return prepare_run_directory(self.out)
-        return new_run_directory(self.home / RUNS if read_cluster_info(self.home) else Path(RUNS), label)
+        is_dev_cluster = self.address is None and read_cluster_info(self.home)
+        return new_run_directory(self.home / RUNS if is_dev_cluster else Path(RUNS), label)
 
     def show_in_dashboard(self, directory: Path, label: str) -> None:
         """Copy a report to the running cluster's dashboard, unless that lists `directory` already."""
@@ -257,7 +259,7 @@ class ExperimentOptions(msgspec.Struct, frozen=True):
                 publish_results(
                     (directory / name for name in DASHBOARD_FILES), runs, label, is_private_volume=is_volume
                 )
-            except (OSError, RunDirectoryError) as error:  # the verdict is worth more than the copy
+            except (OSError, RunDirectoryError, UnsafePath) as error:  # the verdict is worth more than the copy
                 progress(f"warning: the dashboard will not list this run: {error}")
 
     def runner(self, experiment: Experiment, say: Callable[[str], None]) -> Runner:
@@ -503,7 +505,7 @@ def sweep_scenario(scenario: str, vary: str, seeds: int, metrics: tuple[str, ...
 )
 @click.option(
     "--resume",
-    type=click.Path(path_type=Path, file_okay=False),
+    type=OUTPUT_DIRECTORY,
     help="Continue the search in this directory, instead of SCENARIO. --trials may be raised.",
 )
 @backend_option("proxy")
@@ -840,8 +842,8 @@ def inject(
         )
         return await hold_fault(cluster, step, duration_s, probes, progress)
 
-    with deferring_signals(), tempfile.TemporaryDirectory(prefix="skerry-inject-") as scratch:
-        proof = run_until_interrupted(hold(Path(scratch)))
+    with deferring_signals(), temporary_directory("skerry-inject-") as scratch:
+        proof = run_until_interrupted(hold(scratch))
     if output == "json":
         result = {"ok": not proof.problem, "fault": fault, "description": proof.description, "duration_s": duration_s}
         result |= {"touched": proof.counts, "untouched": proof.untouched, "nodes": msgspec.to_builtins(proof.nodes)}

@@ -14,6 +14,7 @@ from chaos.system.schema import System
 from chaos.system.suites.recognition import MARKER, is_suite
 from skerry.cli.common import output_option
 from skerry.cli.output import echo, escape_controls, print_json, progress
+from skerry.cli.paths import OUTPUT_FILE
 from skerry.dev.push import local_image_mentions
 from skerry.errors import OK, UsageError
 
@@ -24,7 +25,7 @@ from skerry.errors import OK, UsageError
 )
 @click.option(
     "--out",
-    type=click.Path(path_type=Path, dir_okay=False),
+    type=OUTPUT_FILE,
     default="chaos.toml",
     show_default=True,
     help="The scenario file to create.",

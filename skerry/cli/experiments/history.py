@@ -16,6 +16,7 @@ from chaos.history.wording import COLUMNS, draw_cycles, operation_rows
 from chaos.report.pages.junit import write_history_junit
 from skerry.cli.common import output_option
 from skerry.cli.output import escape_controls, print_json, print_note, print_table
+from skerry.cli.paths import OUTPUT_FILE
 from skerry.errors import FAILED, OK, UNKNOWN, UsageError
 
 
@@ -43,7 +44,7 @@ def history() -> None:
 @click.option("--delivery", type=click.Choice(get_args(Delivery)), help="How often a queue may deliver a message.")
 @click.option("--lease", metavar="DURATION", help="How long a lock stays held without a renewal.  [default: for ever]")
 @click.option("--ephemeral", is_flag=True, help="A lock is also freed when its holder's connection closes.")
-@click.option("--junit", type=click.Path(path_type=Path, dir_okay=False), help="Also write the verdict as JUnit XML.")
+@click.option("--junit", type=OUTPUT_FILE, help="Also write the verdict as JUnit XML.")
 @output_option
 def check(
     file: Path,

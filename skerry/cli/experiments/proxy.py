@@ -16,6 +16,7 @@ from cluster.telemetry.log import configure
 from cluster.telemetry.trace import FILES_MAX, ROLL_BYTES_DEFAULT
 from skerry.cli.admin.daemons import die_with, die_with_option, raise_open_file_limit
 from skerry.cli.common import check_listener
+from skerry.cli.paths import DaemonPath
 
 TOKEN_LENGTH_MAX = 4096
 
@@ -25,9 +26,7 @@ TOKEN_LENGTH_MAX = 4096
 @click.option(
     "--proxies", type=click.Path(path_type=Path, dir_okay=False), help="JSON or TOML list of {name, listen, upstream}."
 )
-@click.option(
-    "--trace", "trace_directory", type=click.Path(path_type=Path, file_okay=False), help="Directory for the trace."
-)
+@click.option("--trace", "trace_directory", type=DaemonPath(file_okay=False), help="Directory for the trace.")
 @click.option(
     "--trace-roll-bytes",
     type=click.IntRange(1 << 12, 1 << 34),

@@ -18,6 +18,7 @@ from chaos.simulation.fuzz.run import runner
 from chaos.simulation.mutations import MUTATIONS, find_mutations
 from skerry.cli.common import output_option, prepare_trace_dir
 from skerry.cli.output import print_json, print_table, progress
+from skerry.cli.paths import OUTPUT_DIRECTORY
 from skerry.errors import FAILED, INTERRUPTED, OK, UNKNOWN, UsageError
 
 SEEDS_DEFAULT = 20
@@ -60,9 +61,7 @@ def run_options(command: Callable[..., Any]) -> Callable[..., Any]:
 @click.option("--seeds", type=click.IntRange(1, SEEDS_MAX), help=f"Number of seeds.  [default: {SEEDS_DEFAULT}]")
 @click.option("--from", "first", type=click.IntRange(0), default=0, show_default=True, help="The first seed.")
 @click.option("--seed", type=click.IntRange(0), help="Run only this seed.")
-@click.option(
-    "--out", type=click.Path(path_type=Path, file_okay=False), help="With --seed: write the run's trace here."
-)
+@click.option("--out", type=OUTPUT_DIRECTORY, help="With --seed: write the run's trace here.")
 @click.option("--plan", "show_plan", is_flag=True, help="With --seed: show the seed's plan without running it.")
 @click.option("--fail-fast", is_flag=True, help="Stop at the first failing seed.")
 @click.option("--shrink/--no-shrink", default=True, show_default=True, help="Minimize the first failure.")

@@ -22,6 +22,7 @@ from chaos.trace.export import FORMATS
 from chaos.trace.reader import damage, read_trace, unexplained_truncations
 from skerry.cli.common import REFS_SHOWN, Target, output_option, print_findings, target_options, verbose_option
 from skerry.cli.output import echo, print_json, progress
+from skerry.cli.paths import OUTPUT_DIRECTORY, OUTPUT_FILE
 from skerry.client.trace_fetch import fetch_trace
 from skerry.errors import FAILED, OK, TraceTruncated, UsageError
 
@@ -89,9 +90,7 @@ def check(directory: Path, output: str, verbose: bool) -> int:
 
 
 @trace.command()
-@click.option(
-    "--out", required=True, type=click.Path(path_type=Path, file_okay=False), help="Directory to download into."
-)
+@click.option("--out", required=True, type=OUTPUT_DIRECTORY, help="Directory to download into.")
 @target_options
 def fetch(target: Target, out: Path) -> int:
     """Download the trace of a remote cluster through its API.
@@ -150,7 +149,7 @@ def explain(directory: Path, with_skerry: bool, output: str, verbose: bool) -> i
 
 @trace.command()
 @click.argument("directory", type=click.Path(path_type=Path))
-@click.option("--out", type=click.Path(path_type=Path, dir_okay=False), required=True, help="The HTML file to write.")
+@click.option("--out", type=OUTPUT_FILE, required=True, help="The HTML file to write.")
 @output_option
 def view(directory: Path, out: Path, output: str) -> int:
     """Render the trace in DIRECTORY as an HTML report.
@@ -209,9 +208,7 @@ def _compared(directory: Path) -> ComparedRun:
 @click.option(
     "--format", "format_", type=click.Choice(["perfetto", "shiviz", "csv"]), required=True, help="The file format."
 )
-@click.option(
-    "--out", type=click.Path(path_type=Path, dir_okay=False), help="The file to write.  [default: standard output]"
-)
+@click.option("--out", type=OUTPUT_FILE, help="The file to write.  [default: standard output]")
 def export(directory: Path, format_: str, out: Path | None) -> int:
     """Convert the trace in DIRECTORY for another tool.
 

@@ -29,6 +29,7 @@ from skerry.cli.common import (
     watch_option,
 )
 from skerry.cli.output import escape_controls, progress
+from skerry.cli.paths import OUTPUT_FILE
 from skerry.client.client import Client
 from skerry.client.resources.secrets import ConfigMaps, Secrets
 from skerry.errors import OK, UsageError
@@ -179,7 +180,7 @@ _add_commands(config_map, CONFIG_MAP)
 
 
 @secret.command("keygen")
-@click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
+@click.argument("file", type=OUTPUT_FILE)
 def generate_key(file: Path) -> int:
     """Create a key file for security.secrets_key_file.
 

@@ -15,6 +15,7 @@ from cluster.identity.principal import Role, node_token
 from cluster.identity.tls import API_TOKEN, CA, CA_KEY, SECRETS_KEY
 from skerry.cli.common import Target, call, print_list, print_result, target_options, watch_option
 from skerry.cli.output import progress
+from skerry.cli.paths import OUTPUT_DIRECTORY, OutputPath
 from skerry.cli.security.values import check_name, format_local_time, parse_seconds
 from skerry.errors import OK, UsageError
 
@@ -36,7 +37,7 @@ def tls() -> None:
 @click.option("--cluster", default="skerry", show_default=True, help="The cluster's name.")
 @click.option(
     "--out",
-    type=click.Path(path_type=Path, file_okay=False),
+    type=OUTPUT_DIRECTORY,
     default="skerry-tls",
     show_default=True,
     help="The directory to create.",
@@ -74,7 +75,7 @@ def init(replicas: tuple[str, ...], cluster: str, out: Path) -> int:
 
 
 @tls.command("renew-ca")
-@click.argument("directory", type=click.Path(path_type=Path, exists=True, file_okay=False))
+@click.argument("directory", type=OutputPath(exists=True, file_okay=False))
 def renew_ca(directory: Path) -> int:
     """Make the CA valid for ten years from now, before or after it has expired.
 

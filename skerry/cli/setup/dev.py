@@ -16,13 +16,14 @@ from chaos.errors import NetnsUnavailable
 from chaos.trace.sentence import pluralise
 from cluster.config.loader import load
 from cluster.config.quantities import UnitError
+from cluster.runtime.links import check_output
 from scheduler.model.units import parse_cpu_millicores, parse_memory_bytes
 from skerry.cli.admin.daemons import break_option, die_with, die_with_option, mutations_by_role
 from skerry.cli.common import output_option
 from skerry.cli.output import print_json, progress, spinner
-from skerry.client.discovery import DEV_DIRECTORY
+from skerry.client.discovery import DEV_DIRECTORY, lock_is_held
 from skerry.dev.detached import start_detached, stop_detached
-from skerry.dev.layout import AGENTS_MAX, REPLICAS_MAX, ClusterLayout, load_or_make_layout
+from skerry.dev.layout import AGENTS_MAX, REPLICAS_MAX, ClusterLayout, check_directory, load_or_make_layout
 from skerry.dev.network import free_subnet
 from skerry.dev.supervisor import Supervisor
 from skerry.dev.temporary import supervising
@@ -290,6 +291,9 @@ def stop(group_directory: Path, directory: Path | None, output: str) -> int:
       skerry dev stop
     """
     home = (directory or group_directory).absolute()
+    check_output(home, depth=0)
+    if not lock_is_held(home):  # a running cluster was checked at its start, and nothing must keep it from stopping
+        check_directory(home)
     with spinner("stopping the cluster"):
         others = stop_detached(home)
     if output == "json":

@@ -10,7 +10,6 @@ import re
 import shutil
 import ssl
 import sys
-import tempfile
 import textwrap
 import time
 from collections import Counter
@@ -40,6 +39,7 @@ from cluster.errors import SkerryError
 from cluster.identity.certificates import issued_lifetime_s
 from cluster.identity.validity import CA_WARNING_S, RENEW_CA_HINT
 from cluster.runtime.bounded_clock import kernel_error_us
+from cluster.runtime.scratch import temporary_directory
 from scheduler.model.containers.drivers import AVAILABLE, DRIVERS, OCI, driver_label, node_drivers
 from scheduler.model.networking.network import ClusterNetwork
 from scheduler.model.responses.nodes import NodeSummary
@@ -184,8 +184,8 @@ def check_machine(data_dir: Path) -> Iterator[Finding]:
 
 
 def _check_cgroups() -> Finding:
-    with tempfile.TemporaryDirectory(prefix="skerry-doctor-") as directory:
-        backend, why = detect.choose("auto", detect.tree_name(None, "doctor", str(os.getpid())), directory)
+    with temporary_directory("skerry-doctor-") as directory:
+        backend, why = detect.choose("auto", detect.tree_name(None, "doctor", str(os.getpid())), str(directory))
         backend.remove_tree()
     remedy = "run as root, or set agent.sandbox_root to a cgroup that is delegated to this user"
     return _judge("cgroups", backend.kind, why and f"limits cannot be enforced ({why})", remedy)
@@ -208,9 +208,9 @@ def check_modules() -> Iterator[Finding]:
 
 
 def _probe_overlay() -> str:
-    with tempfile.TemporaryDirectory(prefix="skerry-doctor-") as directory:
+    with temporary_directory("skerry-doctor-") as directory:
         try:  # without layers this always fails, but the kernel first looks for the module
-            syscalls.mount("overlay", directory, "overlay", 0)
+            syscalls.mount("overlay", str(directory), "overlay", 0)
         except OSError as error:
             if error.errno == errno.ENODEV:
                 return "jobs with an image cannot run here: the kernel lacks the module overlay"

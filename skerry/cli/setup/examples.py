@@ -10,6 +10,7 @@ from pathlib import Path
 import click
 
 from cluster.runtime.installation import SHARE
+from cluster.runtime.links import check_output
 from skerry.cli.common import output_option
 from skerry.cli.output import echo, print_json
 from skerry.errors import UsageError
@@ -34,9 +35,8 @@ def examples(directory: Path, output: str) -> None:
     # Installers compile the Python examples, and the script of `make demo` works only in a checkout.
     files = [file for file in sorted(source.rglob("*")) if file.is_file() and not file.match("__pycache__/*")]
     files = [file for file in files if file.name != "demo.sh"]
-    for folder in sorted({directory / parent for file in files for parent in file.relative_to(source).parents[:-1]}):
-        if os.path.islink(folder):  # unlike Path.is_symlink, it leaves a permission error to the copy
-            raise UsageError(f"{folder} is a symbolic link", hint="remove it, or name another directory")
+    for file in files:
+        check_output(directory / file.relative_to(source).parent, depth=0)  # no existing file is opened
     copied: list[str] = []
     kept: list[str] = []
     for file in files:

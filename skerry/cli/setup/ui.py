@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import socket
 import sys
-import tempfile
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -14,6 +13,8 @@ from urllib.parse import urlsplit
 import click
 
 from chaos.scenario.results import RUNS
+from cluster.runtime.links import check_output
+from cluster.runtime.scratch import temporary_directory
 from cluster.telemetry.log import configure
 from skerry.cli.admin.daemons import die_with, die_with_option
 from skerry.cli.common import check_listener, directory_option, output_option
@@ -90,6 +91,9 @@ def ui(
         environment = {"SKERRY_DIR": str(home)}
         default_runs = home / RUNS
 
+    runs = (runs or default_runs).absolute()
+    check_output(runs, depth=0)  # what is in it must not keep the dashboard from starting; each write checks again
+
     async def connect(scratch: Path) -> Any:
         if dev_cluster is not None:
             return dev_cluster
@@ -102,12 +106,12 @@ def ui(
 
     # `skerry dev` listens itself, and passes its socket on when the first browser connects.
     listener = _listen(listen) if listen_fd is None else socket.socket(fileno=listen_fd)
-    with listener, tempfile.TemporaryDirectory(prefix="skerry-ui-") as scratch:
+    with listener, temporary_directory("skerry-ui-") as scratch:
         server = serve(
-            partial(connect, Path(scratch)),
+            partial(connect, scratch),
             listener,
             api_token=api_token,
-            runs=(runs or default_runs).absolute(),
+            runs=runs,
             environment=environment,
             hosts=hosts,
             ready=partial(announce, listener),

@@ -557,8 +557,10 @@ def test_the_address_and_token_of_flags_win_over_the_dev_directory(tmp_path):
 
 def test_a_damaged_dev_file_is_named(tmp_path: Path):
     (tmp_path / "dev.json").write_text("{")
-    with pytest.raises(DevError, match=r"dev\.json cannot be read"):
-        find_target(None, None, "table", 1.0, tmp_path)
+    with (tmp_path / "dev.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        with pytest.raises(DevError, match=r"dev\.json cannot be read"):
+            find_target(None, None, "table", 1.0, tmp_path)
 
 
 def test_exit_status_is_formatted_and_never_guessed():

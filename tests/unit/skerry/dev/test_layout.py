@@ -53,7 +53,8 @@ def test_directory_with_unrelated_files_is_rejected_and_untouched(tmp_path):
 
 
 def test_corrupt_layout_is_reported(tmp_path):
-    (tmp_path / "plan.json").write_text('{"cluster": 3}')
+    layout.load_or_make_layout(tmp_path, 1, 1, 1000, 1 << 30)
+    (tmp_path / "plan.json").write_text('{"cluster": ')
     with pytest.raises(DevError, match=r"plan\.json is corrupt"):
         layout.load_or_make_layout(tmp_path, 1, 1, 1000, 1 << 30)
 

@@ -40,11 +40,10 @@ def test_file_in_place_of_a_directory_is_an_error(tmp_path, capsys):
     assert (tmp_path / "stack").read_text() == "mine"
 
 
-def test_only_the_named_directory_may_be_a_link(tmp_path, capsys):
-    for name in ("real", "elsewhere"):
+def test_linked_subdirectory_is_refused(tmp_path, capsys):
+    for name in ("named", "elsewhere"):
         (tmp_path / name).mkdir()
-    (tmp_path / "named").symlink_to(tmp_path / "real")
-    (tmp_path / "real/compose").symlink_to(tmp_path / "elsewhere")
+    (tmp_path / "named/compose").symlink_to(tmp_path / "elsewhere")
     assert run(["examples", str(tmp_path / "named")]) == 2
     assert "named/compose is a symbolic link" in capsys.readouterr().err
     assert list((tmp_path / "elsewhere").iterdir()) == []
