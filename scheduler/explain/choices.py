@@ -76,6 +76,8 @@ def _describe(choice: Choice) -> str:
     if chosen.penalty < other.penalty and chosen.score_permille <= other.score_permille:
         return f"ranked first of {among}, as {other.node} was avoided because of failures or held capacity"
     if chosen.has_shard_bonus and not other.has_shard_bonus and chosen.score_permille <= other.score_permille:
-        return f"ranked first of {among}, with the bonus for the planner's shard, which {other.node} did not get"
+        # This need not be the shard of `decided_by`: a plan at submission prefers that of the job's owner.
+        bonus = "the bonus for the shard that was preferred for this job"
+        return f"ranked first of {among}, with {bonus}, which {other.node} did not get"
     tie = f", level with {other.node}" if chosen.score_permille == other.score_permille else ""
     return f"ranked first of {among} by profile {choice.profile}{tie}"

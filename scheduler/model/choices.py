@@ -24,7 +24,7 @@ class Candidate(Struct, frozen=True, gc=False, array_like=True):
     peers: int
     """The job's other attempts on the node, including planned ones."""
     has_shard_bonus: bool
-    """Whether the node ranked higher than its score, because it was in the planner's shard."""
+    """Whether the node ranked higher than its score, because it was in the shard that the planner preferred."""
     penalty: int
     """Positive if the node was avoided, and negative for a restart in place. Lower comes first, whatever the score."""
 

@@ -85,17 +85,25 @@ def test_record_counts_the_allocations_that_the_same_plan_has_placed() -> None:
     assert third.why.endswith(f", level with {third.compared[1].node}")
 
 
-def test_shard_bonus_explains_a_node_with_a_lower_score() -> None:
+@pytest.mark.parametrize("at_submission", [False, True])
+def test_shard_bonus_explains_a_node_with_a_lower_score(at_submission: bool) -> None:
     world = SchedulerWorld()
     world.apply(SetOwners(1, ("n1", "n2"), "n1", "", 0))
     shards = world.state.store.shards
     node_of = {shards.owner(f"a{number}"): f"a{number}" for number in range(20)}
-    world.register(node_of["n1"], cpu=3000)
-    world.register(node_of["n2"], cpu=4000)
-    world.submit(job())
-    plan = Planner(world.state).plan(world.now_ms, owner="n1")
-    world.apply(Plan(tuple(plan.placements), "n1", "", world.now_ms, shards.epoch))
-    assert reason(world).why.endswith(f"with the bonus for the planner's shard, which {node_of['n2']} did not get")
+    owner = shards.owner("default/web")
+    (other,) = set(shards.owners) - {owner}
+    world.register(node_of[owner], cpu=3000)
+    world.register(node_of[other], cpu=4000)
+    if at_submission:  # the replica that receives the job plans it, but prefers the nodes of the job's owner
+        planner, plan = other, Planner(world.state).plan_new_job(job(), world.now_ms, owner=other)
+        world.submit(job())
+    else:
+        world.submit(job())
+        planner, plan = owner, Planner(world.state).plan(world.now_ms, owner=owner)
+    world.apply(Plan(tuple(plan.placements), planner, "", world.now_ms, shards.epoch))
+    assert (reason(world).node, reason(world).decided_by) == (node_of[owner], planner)
+    assert reason(world).why.endswith(f"the shard that was preferred for this job, which {node_of[other]} did not get")
 
 
 def test_system_job_and_adopted_attempt_have_reasons_of_their_own() -> None:
