@@ -285,8 +285,9 @@ class Proof:
             notes.append(self._not_proven_for(self.untouched))
         if self._missed and self._gap not in self.problem:
             notes.append(self._gap)
-        if self._has_system and not self._ends and not self._fault.workloads_only:
-            notes.append(f"{self.description} is aimed at Skerry, not at the system; `job:NAME` selects allocations")
+        if self._has_system and self._fault.may_mean_members:
+            hint = "if you meant the system's allocations, select them with `job:NAME` or `job:NAME/ROLE`"
+            notes.append(f"{self.description} acts on Skerry's own replicas; {hint}")
         if any(reading.process != "replica" for evidence in self.nodes.values() for reading in evidence.clocks):
             notes.append(f"{self.description} did not change the clock that workloads read")
         if self.unreachable:

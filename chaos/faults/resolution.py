@@ -45,6 +45,7 @@ class ResolvedFault(Struct, frozen=True):
         selection: Follows the allocations that the fault selects, if it selects any.
         exits: The members that a command shuts down on purpose.
         removes: Those that it takes out of the system for good.
+        may_mean_members: It selects only Skerry's replicas, in words that also fit a user's system, such as ``leader``.
     """
 
     id: str
@@ -57,6 +58,7 @@ class ResolvedFault(Struct, frozen=True):
     selection: Selection | None = None
     exits: tuple[str, ...] = ()
     removes: tuple[str, ...] = ()
+    may_mean_members: bool = False
 
     @property
     def is_admin(self) -> bool:
@@ -131,19 +133,21 @@ def _resolve(fault: ScheduledFault, roles: Roles, matrix: LinkMatrix, rng: Rando
         allowed = roles.replicas if spec.acts_on == "replica" else roles.agents
         if wrong := [node for node in nodes if node not in allowed]:
             raise SelectorUnresolved(f"{spec.name} acts on {spec.acts_on}s, but {step.target!r} matches {wrong[0]}")
+    # A step that names an agent or the control traffic evidently means Skerry.
+    selects_replicas = bool(step.selectors) and all(node in roles.replicas for group in groups for node in group)
+    may_mean_members = selects_replicas and step.traffic != "control"
+    resolved = ResolvedFault(
+        fault.id, spec, description, groups, selection=selection, may_mean_members=may_mean_members
+    )
     if not isinstance(spec, NetworkFault):
-        return ResolvedFault(
-            fault.id, spec, description, groups, workloads_only=step.workloads_only, selection=selection
-        )
+        return replace(resolved, workloads_only=step.workloads_only)
     links, between_workloads = _links(spec, step, groups, roles, matrix)
     if not links and not between_workloads:
         hint = "the cluster has nothing on the other side"
         if spec.name == "ring":
             hint = "a ring needs at least four replicas, agents or allocations"
         raise SelectorUnresolved(f"{description} affects no link", hint=hint)
-    return ResolvedFault(
-        fault.id, spec, description, groups, links, between_workloads, workloads_only=not links, selection=selection
-    )
+    return replace(resolved, links=links, workload_links=between_workloads, workloads_only=not links)
 
 
 def _resolve_admin(

@@ -211,7 +211,7 @@ async def test_fault_on_an_agent_includes_its_workloads_unless_limited_to_contro
         ("kill", "job:etcd/0", (), {"packets": 0}, "touched nothing: no process", ""),
         ("isolate", "job:etcd/0", (), {"lapsed": ("a2",)}, "not in place throughout for the workloads of a2", ""),
         ("isolate", "agent:a1", (), {"packets": 0}, "", ""),
-        ("isolate", "replica:n1", ("etcd",), {}, "", "aimed at Skerry, not at the system"),
+        ("isolate", "replica:n1", ("etcd",), {}, "", "acts on Skerry's own replicas"),
         ("isolate", "agent:a1", ("etcd",), {"packets": 0}, "touched nothing of the system", ""),
         ("isolate", "agent:a1", (), {"packets": 0, "lapsed": ("a1",)}, "", "not in place"),
         ("isolate", "agent:a1", (), {"lapsed": ("a1",)}, "not in place", ""),
@@ -230,6 +230,22 @@ async def test_fault_that_touched_nothing_or_lapsed_is_unproven(fault, target, j
     await harness.apply(fault, target=target)
     for expected, reported in ((problem, harness.engine.unproven), (note, harness.engine.notes)):
         assert [expected in text for text in reported] == [True] * bool(expected)
+
+
+@pytest.mark.parametrize(
+    ("fault", "fields", "jobs", "has_note"),
+    [
+        ("drop-inbound", {"target": "replicas"}, ("etcd",), True),
+        ("drop-inbound", {"target": "replicas"}, (), False),
+        ("drop-inbound", {"target": "replicas", "traffic": "control"}, ("etcd",), False),
+        ("delay", {"from": "replicas", "to": "agent:*", "latency": "200ms"}, ("etcd",), False),
+        ("isolate", {"target": "agent:a1", "traffic": "control"}, ("etcd",), False),
+    ],
+)
+async def test_only_a_selector_that_could_mean_the_system_gets_a_note(fault, fields, jobs, has_note):
+    harness = Harness(jobs=jobs)
+    await harness.apply(fault, **fields)
+    assert ["`job:NAME`" in note for note in harness.engine.notes] == [True] * has_note
 
 
 @pytest.mark.parametrize(("on_control_links", "between_workloads", "idle"), [(0, 0, 1), (9, 0, 0), (0, 9, 0)])
