@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import inspect
 import math
-from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import pairwise
 
@@ -17,6 +16,7 @@ from msgspec.structs import replace
 
 from chaos.checkers import CHECKERS, Finding
 from chaos.history.wording import COLUMNS, operation_rows
+from chaos.report.pages.cluster_size import describe_size
 from chaos.report.pages.markup import NOTHING, render_template
 from chaos.report.pages.members import involved_members
 from chaos.report.pages.moves import moved_allocations
@@ -213,8 +213,8 @@ class Report:
         return [span for span in spans if span.end >= 0 and span.start <= self.until_s]
 
     def _facts(self) -> list[str]:
-        kinds = Counter(lane.kind for lane in self._timeline.lanes)
-        facts = [pluralise(kinds["replica"], "replica"), pluralise(kinds["agent"], "agent")]
+        since = next(iter(self._started), None)
+        facts = [describe_size(self._timeline, kind, since) for kind in ("replica", "agent")]
         if self._system.members or self._system_only:  # a system may have replicas of its own
             facts = [f"hosted by Skerry with {' and '.join(facts)}"]
         if (result := self._result) is not None:

@@ -194,3 +194,28 @@ def test_double_run_is_red_only_if_the_job_does_not_allow_it(policy: str, is_red
     figure = moved_allocations(made.line(), Axis("time", high=8), (), lambda us: us / 1e6)
     assert ("bar bad" in figure) == is_red
     assert ("ran twice for 2.0 s (allowed)" in figure) != is_red
+
+
+@pytest.mark.parametrize(
+    ("changes", "expected"),
+    [
+        ([], "3 replicas · 3 agents ·"),
+        ([(100, "lost")], "3 replicas · 3 agents ·"),
+        ([(100, "removed")], "2 replicas · 2 agents ·"),
+        ([(100, "removed"), (200, "register")], "3 replicas · 3 agents ·"),
+        ([(2000, "removed")], "2 replicas (and 1 removed) · 2 agents (and 1 removed) ·"),
+    ],
+)
+def test_report_does_not_count_removed_agents_and_replicas_as_part_of_the_cluster(changes, expected):
+    made = SyntheticRun().replicas(3)
+    for node in ("a1", "a2", "a3"):
+        made.at(0, node, "meta", process="agent")
+        made.at(0, "n1", "node", do="register", node=node, index=1)
+    made.at(0, "n1", "note", voters=dict.fromkeys(("n1", "n2", "n3"), "s"), index=1)
+    for index, (ms, change) in enumerate(changes, start=2):
+        made.at(ms, "n1", "node", do=change, node="a3", index=index)
+        voters = ("n1", "n2") if change == "removed" else ("n1", "n2", "n3")
+        made.at(ms, "n1", "note", voters=dict.fromkeys(voters, "s"), index=index)
+    made.at(1000, "client", "note", code=NoteCode.LOAD_STARTED, run="r")
+    made.at(3000, "n2", "node", inc="9", do="register", node="a3", index=1)  # a restarted replica applies it again
+    assert expected in _text(made, _result(run="r"))
