@@ -57,6 +57,8 @@ class Job(Applied, frozen=True, tag="job"):
     outcome: str = ""
     timestamp_us: int = 0
     """The commit timestamp."""
+    revises: bool = False
+    """The submission changed what the job's attempts run, so it cannot be applied to them in place."""
     replicas: int = 0
     needed: int = 0
     """The allocations that the disruption budget keeps running."""

@@ -35,6 +35,7 @@ from chaos.report.pages.plot import (
     strips,
 )
 from chaos.report.pages.timeline import Timeline
+from chaos.report.story.system import member_updates
 from chaos.trace.events import Event
 from chaos.trace.members import (
     DOWN_STATES,
@@ -89,7 +90,10 @@ class SystemReport:
         )
         self.rarest_role = min(self._roles, key=lambda role: (role not in usual, usual[role]), default="")
         self._affected = numbered_operations(trace, run, verdict.affected if verdict else ())
-        self._restarts = trace.derive(member_restarts)
+        updates = trace.derive(member_updates)
+        self._restarts = {
+            event: "updated" if event in updates else "restarted" for event in trace.derive(member_restarts)
+        }
         self._logs: dict[str, list[tuple[float, str]]] = {}
         for event in trace.kind("output"):
             if event.text("run") == run and isinstance(at := event.get("at"), int | float) and 0 < at < 1e12:
@@ -195,10 +199,12 @@ class SystemReport:
             roles, state = member_roles(event), member_state(self._timeline.trace, event)
             label = ", ".join(roles) or state
             is_start = event.k == "run" and state == "running"
-            if is_start and (event.number("restarts") > 0 or following in self._restarts):
+            if is_start and event.number("restarts") > 0:
                 label = f"{label}, restarted on {event.n}"
+            elif is_start and following in self._restarts:
+                label = f"{label}, {self._restarts[following]} on {event.n}"
             elif event in self._restarts and not follows_start:
-                label = f"{label}, restarted on {event.text('node')}"
+                label = f"{label}, {self._restarts[event]} on {event.text('node')}"
             follows_start = is_start
             colour = colours[roles[0]] if roles else STATE_COLOURS.get(state, "soft")
             spans.append(Span(self._s(event), self._s(following) if following else until_s, label, colour))

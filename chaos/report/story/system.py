@@ -31,6 +31,7 @@ from chaos.trace.members import (
     system_run,
     usual_holders,
 )
+from chaos.trace.provisional import log_position
 from chaos.trace.sentence import TimedSentence, bursts, duration, elapsed, join_names, join_some, pluralise, sentence_at
 from chaos.trace.syncs import SyncErrors
 from chaos.trace.writes import measured_writes
@@ -112,9 +113,30 @@ def _exits(trace: Trace, series: Sequence[Event]) -> TimedSentence:
 
 def _restart(trace: Trace, before: Event, after: Event) -> TimedSentence:
     attempt = f" (attempt {after.number('attempt')})" if after.get("attempt") != before.get("attempt") else ""
-    text = f"{member_name(after.text('allocation'))} restarted on {after.text('node')}{attempt}."
+    verb = "was updated" if after in trace.derive(member_updates) else "restarted"
+    text = f"{member_name(after.text('allocation'))} {verb} on {after.text('node')}{attempt}."
     start = trace.derive(member_starts).get(after, after)
     return sentence_at(start, text, [start, after], rank=1, topic=text)
+
+
+def member_updates(trace: Trace) -> set[Event]:
+    """Return the `member_restarts` whose previous attempt was stopped for a new revision of its job, or a rollback."""
+    revisions: dict[str, set[int]] = {}
+    for event in trace.kind("job", "roll"):
+        if event.has("revises" if event.k == "job" else "back_to"):
+            revisions.setdefault(event.text("job"), set()).add(event.number("index"))
+    outdated = set()
+    for event in trace.kind("place"):
+        if event.text("do") == "release" and event.text("exit_reason") == "stopped":
+            placed = log_position(trace, event.text("allocation"), event.number("epoch"))
+            if any(placed < index <= event.number("index") for index in revisions.get(event.text("job"), ())):
+                outdated.add((event.text("allocation"), event.number("attempt")))
+    return {
+        after
+        for after, before in trace.derive(member_restarts).items()
+        if after.number("attempt") != before.number("attempt")
+        and (before.text("allocation"), before.number("attempt")) in outdated
+    }
 
 
 def _changes(before: Event | None, after: Event, *, has_restarted: bool) -> list[str]:
@@ -128,10 +150,10 @@ def _changes(before: Event | None, after: Event, *, has_restarted: bool) -> list
 
 
 def describe_roles(trace: Trace, run: str) -> str:
-    """Say which allocations had each role, in order, and which restarted. Return "" if there is nothing to say."""
+    """Say which allocations had each role, in order, and which were updated or restarted. Return "" if none."""
     holders: dict[str, list[str]] = {}
     latest: dict[str, Event] = {}
-    restarted: dict[str, None] = {}
+    changed: dict[str, dict[str, None]] = {"Updated": {}, "Restarted": {}}
     for event in (event for event in trace.kind("member") if event.text("run") == run):
         name = member_name(event.text("allocation"))
         before, latest[name] = latest.get(name), event
@@ -139,7 +161,7 @@ def describe_roles(trace: Trace, run: str) -> str:
             if before is None or role not in member_roles(before):
                 holders.setdefault(role, []).append(name)
         if event in trace.derive(member_restarts):
-            restarted[name] = None
+            changed["Updated" if event in trace.derive(member_updates) else "Restarted"][name] = None
     told = []
     usual = usual_holders(trace, run)
     for role, names in holders.items():
@@ -149,7 +171,8 @@ def describe_roles(trace: Trace, run: str) -> str:
         told.append(f"Seen as {role}, in order: {join_some(names, ITEMS_MAX, ', ')}.")
         if (shared_ms := _shared_ms(trace, run, role)) >= SHARED_MIN_MS:
             told.append(f"For {duration(shared_ms)}, several were seen as {role} at once.")
-    return " ".join(told + ([f"Restarted: {join_some(list(restarted), ITEMS_MAX, ', ')}."] if restarted else []))
+    told += [f"{label}: {join_some(list(names), ITEMS_MAX, ', ')}." for label, names in changed.items() if names]
+    return " ".join(told)
 
 
 def _shared_ms(trace: Trace, run: str, role: str) -> int:

@@ -418,6 +418,7 @@ def _accept(
             "request_id": command.request_id,
             "outcome": outcome,
             "timestamp_us": now_us,
+            **({"revises": True} if outcome == "replaced" and job.revision_start == job.version else {}),
             "replicas": job.spec.replicas,
             **_traced_settings(job),
         },

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 
 import pytest
+from msgspec import convert
 from msgspec.structs import replace
 
 from chaos.checkers import Finding
@@ -18,7 +19,7 @@ from chaos.report.pages.report import Report
 from chaos.report.pages.timeline import timeline_of
 from chaos.report.story.headlines import headlines
 from chaos.report.story.summary import explain_trace
-from chaos.report.story.system import describe_clients
+from chaos.report.story.system import describe_clients, describe_roles
 from chaos.report.story.violation import describe_violation
 from chaos.scenario.metrics import metrics
 from chaos.scenario.results import RunResult
@@ -26,8 +27,12 @@ from chaos.trace.events import Event, Trace
 from chaos.trace.packets.model import CaptureInfo, Gap, Packet, Traffic
 from chaos.verdict.claims import Claim
 from cluster.trace_codes import NoteCode
+from scheduler.jobspec.resolve import resolve
+from scheduler.jobspec.schema import JobSpec
+from scheduler.model.commands import RestartJob
 from testbed.traces.faults import KILLED, PAUSED, POWERED_OFF, on_links
 from testbed.traces.view_runs import START_MS, SyntheticRun
+from tests.support.scheduler.scheduler_world import LOST, STOPPED, SchedulerWorld
 from tests.support.traces.builder import good_run
 
 EVIL = "<img src=x>"
@@ -145,6 +150,38 @@ def test_member_has_restarted_only_when_its_process_runs(counter):
     member(made, 9000, 1, **counter)
     assert "9.000 s  db.1 restarted on a1" in story(made)
     assert "running, restarted on a1" in report(made.trace())
+
+
+@pytest.mark.parametrize(
+    ("strategy", "change", "end", "verb"),
+    [
+        ("RollingUpdate", {"command": ["/bin/new"]}, STOPPED, "updated"),
+        ("Recreate", {"command": ["/bin/new"]}, STOPPED, "updated"),
+        ("RollingUpdate", {"priority": 1}, STOPPED, "restarted"),
+        ("RollingUpdate", {"command": ["/bin/new"]}, LOST, "restarted"),
+        ("RollingUpdate", None, STOPPED, "restarted"),
+    ],
+)
+def test_member_that_was_stopped_for_a_new_revision_is_updated_not_restarted(strategy, change, end, verb):
+    world = SchedulerWorld("a1")
+    document = {"name": "db", "namespace": "r", "command": ["/bin/old"], "strategy": {"type": strategy}}
+    results = [world.submit(resolve(convert(document, JobSpec))), world.schedule(), world.runs("r/db.0")]
+    if change is None:
+        results.append(world.apply(RestartJob("r", "db", "restart", world.now_ms)))
+    else:
+        results.append(world.submit(resolve(convert(document | change, JobSpec))))
+    results.append(world.ends("r/db.0", end))
+    made = system()
+    for kind, fields in (change for result in results for change in result.changes):
+        made.at(500, "n1", kind, **fields)
+    member(made, 2000, 0, attempt=2)
+    assert f"2.000 s  db.0 {'was updated' if verb == 'updated' else verb} on a0 (attempt 2)." in story(made)
+    assert describe_roles(made.trace(), "r").endswith(f"db.0. {verb.capitalize()}: db.0.")
+    assert f"running, {verb} on a0" in report(made.trace())
+
+    member(made, 3000, 0, attempt=2, restarts=1)
+    assert "3.000 s  db.0 restarted on a0." in story(made)
+    assert describe_roles(made.trace(), "r").endswith("Restarted: db.0.")
 
 
 def test_story_tells_each_restart_once_and_at_the_time_that_the_node_recorded():
