@@ -71,8 +71,8 @@ class LoadGenerator:
         self.unknown: dict[str, tuple[str, Recorder]] = {}
         self.accepted: set[str] = set()
         self._to_stop: set[str] = set()
-        self._unanswered: dict[str, str] = {}
-        """The job of each submission that may still take effect, by request ID."""
+        self._unanswered: dict[str, tuple[str, dict[str, Any]]] = {}
+        """The job and the body of each submission that may still take effect, by request ID."""
         self._late_writes_end_s = 0.0
 
     @property
@@ -183,8 +183,9 @@ class LoadGenerator:
         """Make one attempt to submit the job `key`, and track the outcome for retries and for the cleanup."""
         self._to_stop.add(key)
         complete = client.invoke(request, "submit", key, retry=request in self.unknown)
-        body = {"job": self._jobs[key], "request_id": request}
-        self._unanswered[request] = key
+        # A retry must repeat the first attempt's body, even from another side.
+        submission = key, {"job": self._job_for(key, client.side), "request_id": request}
+        _, body = self._unanswered.setdefault(request, submission)
         phase = "info"  # also if the call is cancelled
         try:
             phase, value, code = await self._call(client.replica, paths.JOBS, body, self._timeout_s)
@@ -203,6 +204,14 @@ class LoadGenerator:
             self.unknown.pop(request, None)
         elif phase == "info":
             self.unknown.setdefault(request, (key, client))
+
+    def _job_for(self, key: str, side: str) -> dict[str, Any]:
+        job = self._jobs[key]
+        if not self._load.sides_differ:
+            return job
+        sides = list(dict.fromkeys(client.side for client in self._clients))
+        # A higher priority could preempt the cluster's other jobs.
+        return job | {"priority": job.get("priority", 0) - sides.index(side)}
 
     async def _call(self, replica: str, path: str, body: dict[str, Any] | None, timeout_s: float) -> Outcome:
         """Make one attempt to write a job or, without a body, to read it."""
@@ -257,10 +266,9 @@ class LoadGenerator:
 
     async def _finish_submissions(self, replica: str) -> None:
         """Repeat the submissions of an interrupted run. One that was applied after the stop would restart its job."""
-        for request, key in list(self._unanswered.items()):
+        for request, (key, body) in list(self._unanswered.items()):
             if key not in self._to_stop:
                 continue
-            body = {"job": self._jobs[key], "request_id": request}
             if not await self._write_for_cleanup(replica, paths.JOBS, body):
                 return
             del self._unanswered[request]

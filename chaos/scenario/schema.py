@@ -222,6 +222,8 @@ class Load(Struct, frozen=True, forbid_unknown_fields=True):
     """Number of locks that all clients compete for."""
     sides: Annotated[dict[Id, str], Meta(max_length=9)] = field(default_factory=dict)
     """Replica selectors by side name, resolved when the load starts. A replica in no side gets no client."""
+    sides_differ: bool = False
+    """Each side submits its own version of the jobs. Only the priority differs, so no allocation is restarted."""
     files: Annotated[tuple[str, ...], Meta(max_length=64)] = ()
     """Job files, relative to the scenario. They replace the fields from `replicas` to `grace`, and `consistency`."""
     jobs: Annotated[int, Meta(ge=1, le=1000)] | None = None

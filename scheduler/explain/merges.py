@@ -28,6 +28,8 @@ def lost_edit(store: StateStore, job: str, *, exact: bool = True) -> MergeRecord
         return None
     since = max(vector.edited_index, vector.winner.index)
     for decision in reversed(vector.decisions):
+        if decision.decision == "unchanged":  # the newest edit that was not applied asked for the job as it was
+            return None
         if decision.index >= since and decision.decision in ("conflict", "rejected"):
             is_moot = (decision.spec and without_pins(decision.spec)) == _running_spec(store, job) and (
                 decision.spec is not None or job in store.jobs.by_id

@@ -18,7 +18,7 @@ AVAILABLE_REPLICAS_MAX: Final = 1_000
 """The most replicas of an available job, so that its merge fits in one log entry."""
 
 Action = Literal["submit", "scale", "stop"]
-Decision = Literal["applied", "duplicate", "conflict", "rejected", "adopted", "evicted"]
+Decision = Literal["applied", "duplicate", "unchanged", "conflict", "rejected", "adopted", "evicted"]
 Count = Annotated[int, Meta(ge=0, le=1 << 47)]
 ProvisionalIndex = Annotated[int, Meta(ge=PROVISIONAL_BASE, le=1 << 62)]
 

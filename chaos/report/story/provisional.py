@@ -20,6 +20,7 @@ SUBJECTS_MAX = 4
 _VERBS = {
     "applied": "applied",
     "duplicate": "skipped",
+    "unchanged": "skipped",
     "conflict": "found a conflict for",
     "rejected": "rejected",
     "adopted": "adopted",
@@ -28,6 +29,7 @@ _VERBS = {
 _DECISIONS = {
     "applied": ("edit applied", "edits applied"),
     "duplicate": ("duplicate", "duplicates"),
+    "unchanged": ("edit already in force", "edits already in force"),
     "conflict": ("conflict", "conflicts"),
     "rejected": ("edit rejected", "edits rejected"),
     "adopted": ("attempt adopted", "attempts adopted"),

@@ -218,12 +218,13 @@ def check_limits(
     if job is not None and (objection := deployment.replicas_objection(spec)):
         why, hint = objection
         return _unsupported(job, index, f"cannot have {spec.replicas} replicas if it {why}", hint)
-    if job is not None and _is_unchanged(job, spec) and not restarts:
+    if job is not None and is_unchanged(job, spec) and not restarts:
         return None
     return _over_quota(store, job, spec, index) or services.check_job_ports(store, spec, index)
 
 
-def _is_unchanged(job: JobRecord, spec: ResolvedJob) -> bool:
+def is_unchanged(job: JobRecord, spec: ResolvedJob) -> bool:
+    """Return whether making `spec` the job's specification would change nothing."""
     return not job.stopped and not job.quarantine and job.spec == spec
 
 
@@ -232,7 +233,7 @@ def put_checked(
 ) -> JobResult:
     """Create the job or its next version. The caller has checked every rule."""
     restarts = outcome == "restarted"
-    if job is not None and _is_unchanged(job, command.job) and not restarts:
+    if job is not None and is_unchanged(job, command.job) and not restarts:
         return _accept(store, job, index, command, digest, "unchanged")
     outcome = "created" if job is None else outcome
     created, job = job is None, job or store.jobs.create(command.job)

@@ -21,7 +21,12 @@ from tests.support.scenarios import load_scenario
 RANGES = {
     "agent-killed": {"replaced": (0, 0)},
     "broken-fencing": {"double_run_ms": (1, inf)},
-    "cap-available": {"acked_provisional": (20, inf), "committed_pct.minority": (0, 50), "double_run_ms": (1, inf)},
+    "cap-available": {
+        "acked_provisional": (20, inf),
+        "merge_conflicts": (20, inf),
+        "committed_pct.minority": (0, 50),
+        "double_run_ms": (1, inf),
+    },
     "cap-strong": {"unavailable_ms.minority": (13000, inf), "double_run_ms": (0, 0)},
     "clock-drift": {"double_run_ms": (1, inf)},
     "commit-wait": {"leader_write_p50_ms": (100, 102), "write_p50_ms": (100, 103)},
@@ -83,6 +88,16 @@ def test_scenario_has_its_documented_verdict_and_shows_its_lesson(name, tmp_path
     if name == "hung-follower":
         summary = {line.label: line.text for line in headlines(trace)}
         assert re.fullmatch(r"n\d lost its shard to n\d and n\d( for [\d.]+ s)?\.", summary["Shards"])
+
+
+def test_identical_submissions_on_both_sides_are_no_conflicts(tmp_path):
+    scenario = load_scenario("cap-available")
+    result = run_scenario(replace(scenario, load=replace(scenario.load, sides_differ=False)), out=tmp_path)
+    assert (result.verdict, result.metrics["merge_conflicts"]) == ("pass", 0)
+    trace = read_trace(tmp_path)
+    told = "\n".join([*(line.text for line in headlines(trace)), *(sentence.line for sentence in explain_trace(trace))])
+    assert "edits already in force" in told
+    assert "conflict" not in told
 
 
 def test_partial_partition_deposes_the_leader_without_pre_vote(tmp_path):

@@ -56,9 +56,41 @@ def test_edit_that_equals_the_winner_is_not_reported_as_lost():
     apply(state, SubmitJob(spec(2), "a", -1, 0))
     apply(state, merge("n1", ("b", 1, 2)))
     (decision,) = merge_history(state.store, JOB)
-    assert decision.decision == "conflict"
+    assert decision.decision == "unchanged"
     assert "edit" not in as_json(decision)
     assert lost_edit(state.store, JOB) is None
+
+
+@pytest.mark.parametrize(
+    ("replicas", "expected", "is_lost"),
+    [((2, 3), ["unchanged", "conflict"], True), ((3, 2), ["conflict", "unchanged"], False)],
+)
+def test_only_edits_that_differ_from_the_committed_job_conflict(replicas, expected, is_lost):
+    state = FSM()
+    apply(state, SubmitJob(spec(2), "a", -1, 0))
+    apply(state, merge("n1", ("b", 1, replicas[0]), ("c", 2, replicas[1])))
+    assert [merged.decision for merged in reversed(merge_history(state.store, JOB))] == expected
+    assert (lost_edit(state.store, JOB) is not None, state.store.jobs.get(JOB).replicas) == (is_lost, 2)
+
+
+@pytest.mark.parametrize("merges", list(permutations([merge("n1", ("a", 1, 2)), merge("n2", ("b", 2, 2))])))
+def test_identical_edits_of_two_forks_do_not_conflict(merges):
+    state = FSM()
+    for command in merges:
+        apply(state, command)
+    assert "conflict" not in [merged.decision for merged in merge_history(state.store, JOB)]
+    assert state.store.merges.vectors.get(JOB).winner.request_id == "b"
+
+
+@pytest.mark.parametrize(
+    "merges", list(permutations([merge("n1", ("a", 1, 2)), merge("n2", ("b", 2, 2), ("c", 3, 3), ("d", 4, 4))]))
+)
+def test_identical_edit_does_not_hide_that_a_later_one_overrides_the_other_fork(merges):
+    state = FSM()
+    for command in merges:
+        apply(state, command)
+    assert [merged.request_id for merged in merge_history(state.store, JOB) if merged.decision == "conflict"] == ["a"]
+    assert losing_spec(state.store, JOB, lost_edit(state.store, JOB).edit) == spec(2)
 
 
 def test_job_that_was_never_created_has_a_recoverable_edit():

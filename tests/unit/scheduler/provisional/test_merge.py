@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from itertools import permutations
+from itertools import permutations, product
 from typing import Any
 
 import msgspec
@@ -117,6 +117,26 @@ def test_committed_stop_beats_a_provisional_update_even_after_garbage_collection
     assert spec_of(world) is None
     assert decisions(world) == ["conflict", "evicted"]
     assert losing_spec(world.state.store, WEB, merge_history(world.state.store, WEB)[1].edit).replicas == 2
+
+
+@pytest.mark.parametrize(
+    ("provisional", "committed"), list(product(["submit", "scale", "stop"], ["submit", "scale", "stop", "update"]))
+)
+def test_edit_conflicts_only_if_the_committed_edit_had_another_result(provisional: str, committed: str) -> None:
+    world = SchedulerWorld("a1")
+    world.submit(available())
+    side = ForkedWorld(world, 1, "a1")
+    for where, action in ((side, provisional), (world, committed)):
+        if action == "stop":
+            where.stop()
+        elif action == "scale":
+            where.apply(ScaleJob("default", "web", 2, f"scale-{where is side}", where.now_ms))
+        else:
+            where.submit(available(replicas=2, env={"NEW": "1"} if action == "update" else {}))
+    expected = spec_of(world), world.state.job_version(WEB)
+    side.merge()
+    assert decisions(world) == ["unchanged" if spec_of(side) == spec_of(world) else "conflict"]
+    assert (spec_of(world), world.state.job_version(WEB)) == expected
 
 
 def test_job_does_not_revive_after_its_tombstone_was_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
