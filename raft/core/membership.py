@@ -42,6 +42,8 @@ from raft.messages import Configuration
 
 SLOW_TIMEOUTS = 8
 """Election timeouts that a removal waits for unresponsive voters, in case they are only slow."""
+SLOW_NS_MAX = 3_000_000_000
+"""The limit on that wait, so that the refusal comes before the caller's deadline however long the timeout is."""
 LAG_ENTRIES_MAX = 1024
 """A learner counts as caught up only if it is at most this many entries behind."""
 
@@ -144,7 +146,8 @@ class Membership:
                     self._replication.reconfigure(begin_change(configuration, event.change))
                     return True
                 waited_ns = state.now_ns - event.now_ns
-                if rejection.code == QUORUM_AT_RISK and waited_ns < SLOW_TIMEOUTS * state.timeout_ns:
+                patience_ns = min(SLOW_TIMEOUTS * state.timeout_ns, SLOW_NS_MAX)
+                if rejection.code == QUORUM_AT_RISK and waited_ns < patience_ns:
                     return False
                 state.effects.append(ChangeRefused(event.id, rejection.code, state.leader, rejection.message))
             else:
