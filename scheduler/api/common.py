@@ -27,6 +27,7 @@ from scheduler.explain.merges import lost_edit
 from scheduler.leases.clients import ClientSessions
 from scheduler.model.commands import Command, NodeChange, Serial, SubmitJob
 from scheduler.model.responses.explain import Explanation
+from scheduler.model.timeouts import WAIT_S_MAX
 from scheduler.model.types import NAME_PATTERN
 from scheduler.protocols import Trace
 from scheduler.provisional.service import ProvisionalService
@@ -46,7 +47,7 @@ T = TypeVar("T")
 _log = structlog.get_logger("api")
 
 READ_S = 3.0
-WRITE_S = 6.0
+WRITE_S = WAIT_S_MAX
 HINT_NAMESPACES_MAX = 3
 CHUNK_ITEMS = 64
 """List items to serialise before yielding to the event loop: about a millisecond of work."""

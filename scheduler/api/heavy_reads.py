@@ -21,13 +21,13 @@ from typing import Final, TypeVar
 
 from cluster.http.server import Call
 from raft.errors import Overloaded
+from scheduler.model.timeouts import WAIT_S_MAX
 
 T = TypeVar("T")
 
 DRY_RUNS_MAX: Final = 2
 DRY_RUNS_PER_TENANT_MAX: Final = 8
 EXPLANATIONS_PER_TENANT_MAX: Final = 256
-DRY_RUN_WAIT_S: Final = 15.0
 EXPLANATION_WAIT_S: Final = 3.0
 POLL_S: Final = 0.1
 THREAD_BURST_S, THREAD_SLICE_S, THREAD_PAUSE_S = 0.05, 0.005, 0.015
@@ -98,7 +98,7 @@ class Turns:
 
 def dry_run_turns() -> Turns:
     """Return the turns for dry runs."""
-    return Turns("dry runs", slots=DRY_RUNS_MAX, per_tenant_max=DRY_RUNS_PER_TENANT_MAX, wait_s=DRY_RUN_WAIT_S)
+    return Turns("dry runs", slots=DRY_RUNS_MAX, per_tenant_max=DRY_RUNS_PER_TENANT_MAX, wait_s=WAIT_S_MAX)
 
 
 def explanation_turns() -> Turns:

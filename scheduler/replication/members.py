@@ -15,13 +15,13 @@ from raft.errors import MembershipRefused, NoSuccessor, NotLeader
 from raft.messages import Configuration, ReplicaId
 from raft.node.driver import Driver
 from scheduler.model.responses.members import Member, MemberList
+from scheduler.model.timeouts import WAIT_S_MAX
 from scheduler.replication import proposals
 from scheduler.replication.proposals import LeaderResponse, Proposals, decode_rpc, timeout_seconds
 
 MEMBERS = "members"
 LIST_S = 1.0
 """How long a listing waits for the leader before falling back to this replica's own view."""
-CHANGE_S = 6.0
 
 
 class ListMembers(Struct, frozen=True, array_like=True, tag="ls"):
@@ -112,7 +112,7 @@ class Members:
         Raises:
             SkerryError: The change is not allowed, or failed like any other write.
         """
-        return (await self._run_on_leader(operation, CHANGE_S)).index
+        return (await self._run_on_leader(operation, WAIT_S_MAX)).index
 
     async def transfer(self, to: str) -> str:
         """Transfer leadership and return the new leader.
@@ -125,8 +125,8 @@ class Members:
             raise NotLeader("cannot transfer leadership: there is no leader", hint="see `skerry status`", leader=None)
         if leader == self._node:
             return await self._transfer_leadership(to)
-        body = proposals.encode_request(MembersRequest(Transfer(to), int(CHANGE_S * 1000), self._proposer.term))
-        return (await self._proposer.call_leader(leader, MEMBERS, body, CHANGE_S)).result.decode()
+        body = proposals.encode_request(MembersRequest(Transfer(to), int(WAIT_S_MAX * 1000), self._proposer.term))
+        return (await self._proposer.call_leader(leader, MEMBERS, body, WAIT_S_MAX)).result.decode()
 
     async def serve(self, sender: str, body: bytes) -> bytes:
         """Handle the ``members`` RPC."""

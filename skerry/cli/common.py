@@ -19,6 +19,7 @@ from raft.errors import NotLeader
 from scheduler.model.responses.allocations import Allocation, Attempt
 from scheduler.model.responses.jobs import JobDetail
 from scheduler.model.responses.provisional import ProvisionalRead
+from scheduler.model.timeouts import REQUEST_S
 from scheduler.model.types import ContainerStatus, Exit
 from skerry.cli.output import echo, format_age, print_json, print_table, progress, watch
 from skerry.client.client import Client
@@ -127,7 +128,7 @@ def connection_options(command: Callable[..., Any]) -> Callable[..., Any]:
         "--timeout",
         "timeout_s",
         type=click.FloatRange(0.1, 3600),
-        default=10.0,
+        default=REQUEST_S,
         show_default=True,
         metavar="SECONDS",
         help="Timeout of each request.",

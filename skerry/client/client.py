@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from types import TracebackType
 from typing import Self
 
+from scheduler.model.timeouts import REQUEST_S
 from skerry.client.connection import Connection
 from skerry.client.discovery import discover, split_addresses
 from skerry.client.resources.allocations import Allocations
@@ -54,7 +55,8 @@ class Client:
         directory: The directory of a `skerry dev` cluster; defaults to SKERRY_DIR, and then to ``./skerry-dev``.
         allow_clear_text: Allow sending the token without TLS to addresses other than loopback.
         timeout_s: The timeout of one call, including retries but excluding time queued behind
-            `CONCURRENT_CALLS_MAX` others.
+            `CONCURRENT_CALLS_MAX` others. A write that replicas reject slowly may take longer, to keep its outcome
+            known.
         on_retry: Called with each error response after which the call continues, for example to show progress.
 
     Example:
@@ -70,7 +72,7 @@ class Client:
         ca_file: str | os.PathLike[str] | None = None,
         directory: str | os.PathLike[str] | None = None,
         allow_clear_text: bool = False,
-        timeout_s: float = 10.0,
+        timeout_s: float = REQUEST_S,
         on_retry: Callable[[ApiError], None] | None = None,
     ) -> None:
         if addresses is None or token is None:

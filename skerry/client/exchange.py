@@ -8,8 +8,9 @@ look like one that was never sent.
 from __future__ import annotations
 
 import os
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+from types import SimpleNamespace
 from typing import Any
 
 import aiohttp
@@ -42,12 +43,15 @@ class Exchange:
 
     def __init__(self, connection: Connection, token: str) -> None:
         self._connection = connection
+        tracing = aiohttp.TraceConfig()
+        tracing.on_request_headers_sent.append(_report_sending)
         self._session = aiohttp.ClientSession(
             # The transport limits concurrency. A second queue here would delay lock renewals.
             connector=connection.connector(limit=0, keepalive_timeout=IDLE_S_MAX),
             headers={"Authorization": f"Bearer {token}"},
             cookie_jar=aiohttp.DummyCookieJar(),
             middlewares=(send_once(describe_failure),),
+            trace_configs=[tracing],
         )
 
     @property
@@ -59,8 +63,13 @@ class Exchange:
         """Close all connections. Requests in flight fail."""
         await self._session.close()
 
-    async def send(self, method: str, address: str, target: str, body: bytes = b"") -> bytes:
+    async def send(
+        self, method: str, address: str, target: str, body: bytes = b"", on_send: Callable[[], None] | None = None
+    ) -> bytes:
         """Send a request once, and return the JSON object of its response. The caller sets the timeout.
+
+        `on_send` is called before the first byte of the request is written. Until then, cancelling has no effect on
+        the replica.
 
         Raises:
             ApiError: The replica responded with an error.
@@ -72,7 +81,7 @@ class Exchange:
                 "the client was closed before the response arrived", hint="close it when its calls are done"
             )
         try:
-            async with self.open(method, address, target, body) as content:
+            async with self.open(method, address, target, body, on_send=on_send) as content:
                 raw = await _read_all(content)
         except NETWORK_ERRORS as error:
             raise await self._failure(method, address, error) from None
@@ -81,7 +90,14 @@ class Exchange:
 
     @asynccontextmanager
     async def open(
-        self, method: str, address: str, target: str, body: bytes = b"", *, read_timeout_s: float | None = None
+        self,
+        method: str,
+        address: str,
+        target: str,
+        body: bytes = b"",
+        *,
+        read_timeout_s: float | None = None,
+        on_send: Callable[[], None] | None = None,
     ) -> AsyncIterator[aiohttp.StreamReader]:
         """Send a request to the URL-encoded `target` below the base URL `address`, and yield the response's body.
 
@@ -92,7 +108,13 @@ class Exchange:
         url = URL(f"{URL(address)}{target}", encoded=True)  # normalizing would resolve a name such as ".."
         timeout = aiohttp.ClientTimeout(total=None, connect=CONNECT_TIMEOUT_S, sock_read=read_timeout_s)
         async with self._session.request(
-            method, url, data=body or None, headers=_JSON if body else None, timeout=timeout, allow_redirects=False
+            method,
+            url,
+            data=body or None,
+            headers=_JSON if body else None,
+            timeout=timeout,
+            allow_redirects=False,
+            trace_request_ctx={"on_send": on_send},
         ) as response:
             if response.status >= 400:
                 path = target.partition("?")[0]
@@ -114,6 +136,11 @@ class Exchange:
             hint += " If it uses TLS, leave out http:// and pass --ca-file (SKERRY_CA_FILE)"
         kind = Unreachable if method == "GET" else OutcomeUnknown
         return kind(f"no response from {address}: {cause}", hint=hint)
+
+
+async def _report_sending(_session: object, context: SimpleNamespace, _headers: object) -> None:
+    if on_send := context.trace_request_ctx["on_send"]:
+        on_send()
 
 
 async def _read_all(content: aiohttp.StreamReader) -> bytes:

@@ -1,15 +1,20 @@
 """Retry one request across the replicas, and never report a write as not done if it may have taken effect.
 
 Any replica accepts any request, so the client does not look for the leader. It goes through the addresses in rounds,
-until one gives a final response or the timeout expires. Each attempt gets only a share of the timeout, so a replica
-that hangs leaves time for the others. An address that fails moves to the back, also for later requests.
+until one gives a final response or the timeout expires. An address that fails moves to the back, also for later
+requests.
+
+Each attempt gets only a share of the timeout, so a replica that hangs leaves time for the others. But a replica can
+need longer than that to refuse a request, and the next one would need as long again. So the client asks a silent
+replica whether it is alive, and if it is, waits as long as the API may take. Sending the request to a second replica
+meanwhile would not do: that copy could take effect after the first was refused.
 
 Every attempt is the same request, with the same request ID or session serial, so a write takes effect at most once.
 
-A write is *in doubt* once an attempt may have reached a replica and has no final response. A later "not done" from
+A write is *in doubt* once an attempt has been sent to a replica and has no final response. A later "not done" from
 another replica covers only its own attempt, so the doubt stays, and the caller gets `OutcomeUnknown`. This is why a
-plain loop that raises the last error is not enough. For the same reason, no attempt starts if it would probably be cut
-off by the timeout: that would turn a known outcome into an unknown one.
+plain loop that raises the last error is not enough. For the same reason, the last attempt of a write may outlast the
+timeout by as long as a rejection has taken: cutting it off would turn a known outcome into an unknown one.
 
 A replica without a quorum can answer some requests provisionally. The client asks it not to (`PREFER_QUORUM`), and
 briefly tries the other replicas. Only if they all fail does it return to that replica, the *fallback*, and accept the
@@ -28,12 +33,15 @@ import msgspec
 from msgspec import Struct
 
 from cluster.errors import OutcomeUnknown, SkerryError
+from scheduler.model.timeouts import ATTEMPT_S, REQUEST_S
 from skerry.client.exchange import CHECK_HINT, Exchange
 from skerry.errors import ApiError, Unreachable
 
 RETRY_PAUSE_S = 0.1
 ATTEMPT_S_MIN = 0.5
 """The minimum timeout of one attempt. A request's timeout is divided among the replicas."""
+ALIVE_SHARE = ATTEMPT_S / REQUEST_S
+"""The share of a request's timeout that a replica gets if it is alive."""
 PROVISIONAL_AFTER_S = 2.0
 """How long the other replicas are tried, in all, once one has offered a provisional answer."""
 UNREACHABLE_ROUNDS_MAX = 20
@@ -131,6 +139,8 @@ class Failover:
         self._last_error: SkerryError | None = None
         self._last_rejection: ApiError | None = None
         """Reported in preference to `_last_error`, because it says more than a connection error."""
+        self._rejection_s = 0.0
+        """The time to allow for a rejection, judging by the slowest so far."""
 
     async def run(self) -> bytes:
         """Return the body of the first successful response.
@@ -141,21 +151,25 @@ class Failover:
             OutcomeUnknown: The request is a write that may have taken effect.
         """
         with suppress(TimeoutError):
-            async with asyncio.timeout_at(self._deadline_s):
+            async with asyncio.timeout_at(self._deadline_s) as limit:
                 while self._unreachable_rounds < UNREACHABLE_ROUNDS_MAX and not self._exchange.closed:
-                    response = await self._try_all_addresses()
+                    response = await self._try_all_addresses(limit)
                     if response is not None:
                         return response
                     await asyncio.sleep(RETRY_PAUSE_S)
         raise self._final_error()
 
-    async def _try_all_addresses(self) -> bytes | None:
+    async def _try_all_addresses(self, limit: asyncio.Timeout) -> bytes | None:
         """Run one round. Returns None if every attempt failed and may be retried."""
         self._unreachable_rounds += 1
         self._fallback = ""
         untried = self._replicas.order_for(self._request)
         while untried:
             address, began_s = untried.pop(0), self._now_s()
+            if began_s >= self._deadline_s:
+                raise TimeoutError
+            if self._request.is_write and not self._in_doubt:
+                limit.reschedule(max(self._deadline_s, began_s + self._rejection_s))
             result = await self._attempt(address)
             if isinstance(result, bytes):
                 self._note_response(address, result)
@@ -174,16 +188,19 @@ class Failover:
 
     async def _attempt(self, address: str) -> bytes | SkerryError:
         """Return the response, or an error that may be retried. Raise an error that is final."""
-        request, replicas, timeout_s = self._request, self._replicas, self._attempt_timeout_s(address)
+        request, replicas, share_s = self._request, self._replicas, self._attempt_timeout_s(address)
         accept_provisional = len(replicas.addresses) == 1 or address in (replicas.provisional, self._fallback)
         target = request.target(accept_provisional=accept_provisional)
-        was_in_doubt = self._in_doubt
-        self._in_doubt = request.is_write  # set first, because either timeout can interrupt the attempt
+        was_in_doubt, began_s = self._in_doubt, self._now_s()
         try:
-            async with asyncio.timeout(timeout_s):
-                return await self._exchange.send(request.method, address, target, self._data)
+            async with asyncio.timeout(share_s + request.extra_s) as limit:
+                extension = asyncio.create_task(self._extend_if_alive(address, limit, share_s))
+                try:
+                    return await self._exchange.send(request.method, address, target, self._data, self._note_sent)
+                finally:
+                    extension.cancel()
         except TimeoutError:
-            return Unreachable(f"no response from {address} within {timeout_s:g} s", hint=CHECK_HINT)
+            return Unreachable(f"no response from {address} within {self._now_s() - began_s:.1f} s", hint=CHECK_HINT)
         except (ApiError, Unreachable, OutcomeUnknown) as error:
             if _is_final(error, was_in_doubt):
                 if isinstance(error, ApiError):
@@ -192,12 +209,27 @@ class Failover:
             self._in_doubt = was_in_doubt or (request.is_write and error.outcome == "unknown")
             return error
 
+    async def _extend_if_alive(self, address: str, limit: asyncio.Timeout, share_s: float) -> None:
+        """Give an attempt more time if its replica passes a liveness check in the second half of its share."""
+        alive_s = ALIVE_SHARE * self._timeout_s
+        if alive_s <= share_s or self._fallback not in ("", address):
+            return
+        extended_s = self._now_s() + alive_s + self._request.extra_s
+        await asyncio.sleep(self._request.extra_s + share_s / 2)
+        with suppress(SkerryError):
+            await self._exchange.send("GET", address, "/healthz")
+            if not limit.expired():
+                limit.reschedule(extended_s)
+
+    def _note_sent(self) -> None:
+        self._in_doubt = self._request.is_write
+
     def _attempt_timeout_s(self, address: str) -> float:
         count = len(self._replicas.addresses)
         share_s = self._timeout_s / count
         if self._fallback not in ("", address):  # a provisional answer is waiting
             share_s = min(share_s, PROVISIONAL_AFTER_S / max(1, count - 1))
-        return max(ATTEMPT_S_MIN, share_s) + self._request.extra_s
+        return max(ATTEMPT_S_MIN, share_s)
 
     def _note_response(self, address: str, response: bytes) -> None:
         if not self._request.prefers_quorum:
@@ -208,13 +240,11 @@ class Failover:
             self._replicas.leave_provisional(address)
 
     def _note_rejection(self, rejection: ApiError, took_s: float) -> None:
-        """Record a rejection that may be retried, or raise it if there is no time for another attempt as long."""
+        """Record a rejection that may be retried."""
         self._unreachable_rounds, self._last_rejection = 0, rejection
-        # Giving up early only serves to keep the outcome known. A write in doubt has nothing to lose, the duration of a
-        # long poll predicts nothing, and a fallback still has an answer to give.
-        must_go_on = self._in_doubt or self._request.extra_s or self._fallback
-        if not must_go_on and self._now_s() + RETRY_PAUSE_S + took_s > self._deadline_s:
-            raise rejection
+        # A long poll can be rejected at any time, so a longer duration predicts nothing.
+        took_s = min(took_s, ALIVE_SHARE * self._timeout_s)
+        self._rejection_s = max(self._rejection_s, took_s + ATTEMPT_S_MIN)
         if self._on_retry and not rejection.details.get("provisional"):
             self._on_retry(rejection)
 

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from scheduler.errors import LockLost
 from scheduler.lock_client import Lock
+from scheduler.model.timeouts import REQUEST_S
 from skerry.client.client import Client
 from skerry.client.exec import ExecSession
 from skerry.client.resources.allocations import Allocations
@@ -191,7 +192,7 @@ class SyncClient:
         ca_file: str | os.PathLike[str] | None = None,
         directory: str | os.PathLike[str] | None = None,
         allow_clear_text: bool = False,
-        timeout_s: float = 10.0,
+        timeout_s: float = REQUEST_S,
         on_retry: Callable[[ApiError], None] | None = None,
     ) -> None:
         client = Client(

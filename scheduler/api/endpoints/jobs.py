@@ -76,6 +76,7 @@ from scheduler.model.responses.jobs import (
     JobWriteResponse,
 )
 from scheduler.model.responses.plan import JobPlan
+from scheduler.model.timeouts import DRY_RUN_S
 from scheduler.model.types import NAME_PATTERN, NO_CRON, REPLICAS_MAX, RequestId, ResolvedJob, job_id
 from scheduler.replication.proposals import Applied
 from scheduler.state.apply.jobs import pinning
@@ -85,8 +86,6 @@ from scheduler.state.tables.jobs import JobRecord
 from scheduler.state.views import AllocationListing, counts, describe_drain, job_summary, ready_for_ms
 
 ANY_VERSION = -1
-DRY_RUN_S = 5.0
-"""The CPU time after which a dry run simulates no further round."""
 INLINE_MAX = 256
 """Pages with more allocations than this are serialised in a thread."""
 SUMMARY_ALLOCATIONS = 200

@@ -20,6 +20,7 @@ from scheduler.model.responses.jobs import (
     JobWriteResponse,
 )
 from scheduler.model.responses.plan import JobPlan
+from scheduler.model.timeouts import DRY_RUN_S
 from skerry.client.failover import PREFER_QUORUM
 from skerry.client.resources.resource import Resource, job_path, split_job
 from skerry.client.transport import new_request_id
@@ -102,7 +103,7 @@ class Jobs(Resource):
 
     async def plan(self, job: Mapping[str, Any]) -> JobPlan:
         """Dry-run a submission: return what would change and where allocations would be placed."""
-        return await self._transport.call("POST", "/v1/plan", {"job": dict(job)}, returns=JobPlan)
+        return await self._transport.call("POST", "/v1/plan", {"job": dict(job)}, extra_s=DRY_RUN_S, returns=JobPlan)
 
     async def promote(self, job: str, version: int) -> JobWriteResponse:
         """Promote the canaries of `version`, so that its rollout continues."""

@@ -29,7 +29,7 @@ class SlowCluster(Client):
         self._transport._exchange.send = self._send
         return self
 
-    async def _send(self, method: str, address: str, target: str, body: bytes) -> bytes:
+    async def _send(self, method: str, address: str, target: str, body: bytes = b"", on_send: object = None) -> bytes:
         self.asked.append(target)
         now_s = asyncio.get_running_loop().time()
         self._free_s = max(self._free_s, now_s) + SERVED_S
