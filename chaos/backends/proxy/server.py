@@ -2,12 +2,14 @@
 
 The API is compatible with Toxiproxy 2.x clients: updates by POST (before 2.6) or PATCH, ``/version`` as JSON (since
 2.7), and bearer tokens (2.13). ``/counters``, ``/proxies/{proxy}/counters``, ``/faults`` and ``/leases`` are Skerry
-extensions.
+extensions. So is the token as the password of HTTP Basic authentication, for clients that can only be given a URL.
 """
 
 from __future__ import annotations
 
 import asyncio
+import base64
+import contextlib
 import hmac
 import json
 import re
@@ -47,9 +49,18 @@ def _error(status: int, text: str) -> web.Response:
     return web.json_response({"error": text, "status": status}, status=status)
 
 
-def _guard(token: str | None) -> Any:
-    expected = None if token is None else f"Bearer {token}".encode()
+def _presented_token(request: web.Request) -> bytes:
+    """Return the bearer token, or the password of Basic credentials (RFC 7617) with any user name, or b""."""
+    scheme, _, value = request.headers.get("Authorization", "").partition(" ")
+    if scheme == "Bearer":
+        return value.encode("utf-8", "surrogateescape")
+    if scheme == "Basic":
+        with contextlib.suppress(ValueError):
+            return base64.b64decode(value, validate=True).partition(b":")[2]
+    return b""
 
+
+def _guard(token: str | None) -> Any:
     @web.middleware
     async def guard(request: web.Request, handler: Handler) -> web.StreamResponse:
         """Reject browsers and requests without the token, and convert exceptions to Toxiproxy's error format."""
@@ -58,14 +69,13 @@ def _guard(token: str | None) -> Any:
         # A page can choose its User-Agent in some browsers, but not these headers.
         if "Origin" in request.headers or "Sec-Fetch-Site" in request.headers:
             return _error(403, "requests from web pages are not allowed")
-        if expected is None:
+        if token is None:
             # Any site can point its own name at loopback (DNS rebinding). That gains nothing against a token.
             if not is_loopback(re.sub(r":[0-9]+$", "", request.headers.get("Host", "")).lower()):
                 return _error(403, "without a token, the host must be localhost or a loopback address")
-        else:
-            given = request.headers.get("Authorization", "").encode("utf-8", "surrogateescape")
-            if not hmac.compare_digest(given, expected):
-                return _error(401, "a bearer token is needed")
+        elif not hmac.compare_digest(_presented_token(request), token.encode()):
+            # There is no Basic challenge: a browser would ask for the token, and then add it to any page's requests.
+            return _error(401, "the chaos token is needed, as a bearer token or as the password in the URL")
         try:
             return await handler(request)
         except BadRequest as error:
@@ -257,7 +267,7 @@ class ProxyConfig(Struct, frozen=True, kw_only=True):
         proxies: JSON or TOML file with a list of ``{name, listen, upstream}`` (in TOML, ``[[proxies]]``).
         trace: Directory for the trace.
         trace_roll_bytes: Size at which trace files rotate.
-        token: Bearer token required from API clients. May be None only on a loopback address.
+        token: The token required from API clients. May be None only on a loopback address.
     """
 
     listen: str = "127.0.0.1:8474"

@@ -35,9 +35,7 @@ TOKEN_LENGTH_MAX = 4096
     help=f"Size at which trace files rotate; {FILES_MAX} are kept.",
 )
 @click.option("--seed", type=int, default=0, show_default=True, help="Random seed for jitter and toxicity.")
-@click.option(
-    "--token", envvar="TOXIPROXY_AUTH_TOKEN", help="Bearer token required by the API.  [env: TOXIPROXY_AUTH_TOKEN]"
-)
+@click.option("--token", envvar="TOXIPROXY_AUTH_TOKEN", help="Token required by the API.  [env: TOXIPROXY_AUTH_TOKEN]")
 @click.option(
     "--token-file", type=click.File(encoding="utf-8", errors="replace"), help="File with the token; overrides --token."
 )
@@ -58,8 +56,9 @@ def proxy(
 
     It has a Toxiproxy-compatible API, byte counters and a trace of every fault.
 
-    A token is required unless the API listens on a loopback address. Without a token, requests must
-    name localhost or a loopback address as their host. Requests from web pages are always refused.
+    A token is required unless the API listens on a loopback address. Clients send it as a bearer token,
+    or as the password of HTTP Basic authentication. Without a token, requests must name localhost or a loopback
+    address as their host. Requests from web pages are always refused.
 
     \b
     Examples:

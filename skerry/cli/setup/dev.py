@@ -259,7 +259,7 @@ def _announce(info: dict[str, Any], output: str) -> None:
     for name, address in info["nodes"].items():
         print(f"  {name}  {address}")
     print(f"  API token  {info['token_file']}" + (f"   CA  {info['ca_file']}" if info["ca_file"] else ""))
-    print(f"  chaos proxy  {info['chaos_api']}  (bearer token in {info['chaos_token_file']})")
+    print(f"  chaos proxy  {info['chaos_api']}  (token in {info['chaos_token_file']})")
     if info["ui_url"]:
         print(f"  dashboard  {info['ui_url']}")
     if info["gateway_url"]:

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import base64
 import contextlib
 from collections.abc import AsyncIterator
+from pathlib import Path
 from typing import Any
 
 import aiohttp
 import pytest
+import requests
 import toxiproxy
 from aiohttp import web
 from toxiproxy.exceptions import InvalidToxic, NotFound, ProxyExists
@@ -117,12 +120,31 @@ async def echo(streams: tuple[asyncio.StreamReader, asyncio.StreamWriter], data:
     return await asyncio.wait_for(reader.readexactly(len(data)), DEADLINE_S)
 
 
-async def test_every_toxiproxy_python_operation_works(world: World) -> None:
+@pytest.fixture(params=["no token", "url", "netrc"])
+async def token_source(
+    request: pytest.FixtureRequest, world: World, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[str]:
+    """Point the stock client at an API that needs a token, in one of the ways that the guide describes."""
+    monkeypatch.setattr("toxiproxy.api.requests", requests)  # Skerry's wrapper may have replaced it
+    runner = web.AppRunner(application(world.registry, token=None if request.param == "no token" else "s3cret"))
+    await runner.setup()
+    await web.TCPSite(runner, "127.0.0.1", 0).start()
+    if request.param == "netrc":
+        (tmp_path / "netrc").write_text("machine 127.0.0.1 login skerry password s3cret")
+        monkeypatch.setenv("NETRC", str(tmp_path / "netrc"))
+    host = "skerry:s3cret@127.0.0.1" if request.param == "url" else "127.0.0.1"
+    toxiproxy.Toxiproxy().update_api_consumer(host, runner.addresses[0][1])
+    yield request.param
+    await runner.cleanup()
+
+
+async def test_every_toxiproxy_python_operation_works(world: World, token_source: str) -> None:
     server = toxiproxy.Toxiproxy()
 
     def drive() -> None:
-        assert server.running()
-        assert b'"version"' in server.version()
+        if token_source != "url":  # these two pass the host to `socket.connect`
+            assert server.running()
+            assert b'"version"' in server.version()
         proxy = server.create(name="made", upstream=world.upstream_address)
         assert proxy.enabled
         assert not proxy.listen.endswith(":0")
@@ -519,6 +541,10 @@ async def test_the_metrics_name_every_proxy_and_stream(world: World) -> None:
     assert 'proxy="n1~n2"' in text
 
 
+def basic(credentials: str) -> str:
+    return f"Basic {base64.b64encode(credentials.encode()).decode()}"
+
+
 async def test_requests_without_the_token_are_rejected(world: World) -> None:
     runner = web.AppRunner(application(world.registry, token="s3cret"))
     await runner.setup()
@@ -529,8 +555,16 @@ async def test_requests_without_the_token_are_rejected(world: World) -> None:
             ({}, 401),
             ({"Authorization": "Bearer no"}, 401),
             ({"Authorization": "Bearer s3cret"}, 200),
+            ({"Authorization": basic("anyone:s3cret")}, 200),
+            ({"Authorization": basic("anyone:s3cret"), "Origin": "https://example.com"}, 403),
+            *(
+                ({"Authorization": basic(wrong)}, 401)
+                for wrong in ("", ":", "s3cret", "s3cret:", "a:s3cre", "a:b:s3cret")
+            ),
+            *(({"Authorization": wrong}, 401) for wrong in ("Basic", "Basic s3cret", "Basic é", "s3cret", "x s3cret")),
         ):
             async with world.session.get(url, headers=headers) as answer:
-                assert answer.status == status
+                assert answer.status == status, headers
+                assert "WWW-Authenticate" not in answer.headers, "a browser would remember the token"
     finally:
         await runner.cleanup()
