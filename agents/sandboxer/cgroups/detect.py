@@ -97,11 +97,10 @@ class NoCgroups(CgroupBackend):
             if not self._recorded_pid(name, "init", "init_ticks"):
                 raise OSError("this node has neither a cgroup freezer nor PID namespaces")
             if stay_stopped is None:
-                stopped = (pid for pid in self.members(name) if stopping.thread_states(pid) == {"T"})
-                replace_file(marker, b" ".join(b"%d" % pid for pid in stopped))
+                replace_file(marker, stopping.list_stopped(self.members(name)))
             stopping.stop_all(lambda: self.members(name))
         elif stay_stopped is not None:
-            stopping.continue_all(pid for pid in self.members(name) if b"%d" % pid not in stay_stopped.split())
+            stopping.continue_all(self.members(name), stay_stopped)
             os.unlink(marker)
 
     def kill(self, name: str) -> None:

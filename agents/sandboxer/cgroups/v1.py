@@ -13,6 +13,7 @@ from typing import Final
 
 from agents.sandboxer.cgroups import base, devices, kernel
 from agents.sandboxer.cgroups.base import CgroupError, Limits
+from agents.sandboxer.linux import stopping
 from agents.sandboxer.linux.syscalls import write_kernel_file
 
 CONTROLLERS: Final = ("pids", "memory", "cpu", "cpuacct", "freezer")
@@ -21,6 +22,10 @@ OPTIONAL: Final = {"cpuset": "cpuset", "io": "blkio", "devices": "devices"}
 IO_FILES: Final = ("read_bps_device", "write_bps_device", "read_iops_device", "write_iops_device")
 MOVE_PASSES_MAX: Final = 16
 FREEZE_NS_MAX: Final = 200_000_000
+INITIAL_PID_NAMESPACE: Final = 0xEFFFFFFC
+"""The inode of the PID namespace outside all containers (PROC_PID_INIT_INO in linux/proc_ns.h)."""
+PAUSE_ATTRIBUTES: Final = ("trusted.skerry-pause", "user.skerry-pause")
+"""Tells the next sandboxer of a pause by signals. It lists the processes that the workload itself had stopped."""
 SHARES: Final = 1024
 """The kernel's default ``cpu.shares``, used here for a request of one CPU."""
 
@@ -159,7 +164,20 @@ class V1(kernel.KernelBackend):
 
     def set_frozen(self, name: str, frozen: bool) -> None:
         """See `CgroupBackend.set_frozen`."""
-        write_kernel_file(f"{self._dir('freezer', name)}/freezer.state", "FROZEN" if frozen else "THAWED")
+        directory = self._dir("freezer", name)
+        if os.stat("/proc/self/ns/pid").st_ino == INITIAL_PID_NAMESPACE:
+            write_kernel_file(f"{directory}/freezer.state", "FROZEN" if frozen else "THAWED")
+            return
+        # SIGKILL does not end a frozen process. Killing a container would thus leave nobody to thaw the workload, and
+        # the container could never exit or start again. Signals have no such problem.
+        stay_stopped = base.get_attribute(directory, PAUSE_ATTRIBUTES)
+        if frozen:
+            if not stay_stopped:
+                base.set_attribute(directory, PAUSE_ATTRIBUTES, stopping.list_stopped(self.members(name)))
+            stopping.stop_all(lambda: self.members(name))
+        elif stay_stopped:
+            stopping.continue_all(self.members(name), stay_stopped)
+            base.set_attribute(directory, PAUSE_ATTRIBUTES, b"")
 
     def _freeze(self, freezer: str) -> None:
         deadline = time.monotonic_ns() + FREEZE_NS_MAX

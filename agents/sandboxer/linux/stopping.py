@@ -1,4 +1,4 @@
-"""Stop and continue a changing set of processes with signals, where there is no cgroup freezer."""
+"""Stop and continue a changing set of processes with signals, where no cgroup freezer can be used."""
 
 from __future__ import annotations
 
@@ -25,6 +25,11 @@ def thread_states(pid: int) -> set[str]:
     return {stat.state for stat in stats if stat is not None and not stat.zombie}
 
 
+def list_stopped(pids: Iterable[int]) -> bytes:
+    """Return the processes that are stopped already, for `continue_all`. The result is never empty."""
+    return b" ".join([b"stopped:", *(b"%d" % pid for pid in pids if thread_states(pid) == {"T"})])
+
+
 def stop_all(members: Callable[[], list[int]]) -> None:
     """Send SIGSTOP until no thread of any member runs, and no new member appears. Raises OSError."""
     deadline_s = time.monotonic() + STOP_TIMEOUT_S
@@ -38,9 +43,11 @@ def stop_all(members: Callable[[], list[int]]) -> None:
             raise OSError(f"its processes did not stop within {STOP_TIMEOUT_S:g} s")
 
 
-def continue_all(pids: Iterable[int]) -> None:
-    """Send SIGCONT, to children before their parents. A parent such as a shell would react to a stopped child."""
-    _signal_all(reversed(_oldest_first(pids)), signal.SIGCONT)
+def continue_all(pids: Iterable[int], stay_stopped: bytes) -> None:
+    """Send SIGCONT, except to the result of `list_stopped`."""
+    wanted = (pid for pid in pids if b"%d" % pid not in stay_stopped.split())
+    # Children come first, because a parent such as a shell would react to a stopped child.
+    _signal_all(reversed(_oldest_first(wanted)), signal.SIGCONT)
 
 
 def _oldest_first(pids: Iterable[int]) -> list[int]:
