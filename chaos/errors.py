@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from difflib import get_close_matches
 from typing import Any
 
@@ -134,6 +134,23 @@ class NetnsUnavailable(ChaosError):
     """The `netns` backend lacks root, a program or a kernel feature."""
 
     code = "netns-unavailable"
+
+
+class SupervisorUnreachable(ChaosError):
+    """The supervisor of a replica or agent did not respond, so it was not asked to change anything."""
+
+    code = "supervisor-unreachable"
+    retryable = True
+
+    def __init__(self, names: Sequence[str]) -> None:
+        # From inside the cluster, a stopped, a paused and a disconnected container cannot be told apart. `up -d` alone
+        # would repair only the first.
+        services = " ".join(names)
+        super().__init__(
+            f"no response from the supervisor of {', '.join(names)}",
+            hint="undo what Docker did to the container, or replace it, which keeps its data: "
+            f"`docker-compose rm -sf {services} && docker-compose up -d --no-deps {services}`",
+        )
 
 
 class AgentUnreachable(ChaosError):

@@ -40,6 +40,7 @@ _EXIT_BY_CODE = {
     "no-leader": NO_LEADER,
     "no-quorum": NO_LEADER,
     "unreachable": NO_LEADER,
+    "supervisor-unreachable": NO_LEADER,
     "unauthorized": NOT_ALLOWED,
     "bad-token": NOT_ALLOWED,
     "bad-certificate": NOT_ALLOWED,

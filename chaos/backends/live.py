@@ -27,6 +27,7 @@ from chaos.backends.protocols import (
 )
 from chaos.backends.toxiproxy_client import ToxiproxyClient
 from chaos.backends.workloads import AgentWorkloads
+from chaos.errors import SupervisorUnreachable
 from chaos.trace.events import Event
 from chaos.trace.reader import TraceTail
 from cluster.errors import SkerryError
@@ -313,8 +314,11 @@ async def heal_everything(cluster: Cluster) -> list[str]:
 
     async def heal_processes() -> list[str]:
         states, impaired = await asyncio.gather(cluster.states(), cluster.impaired())
-        faulty = [name for name, state in states.items() if state != "running" or name in impaired]
-        return await _gather_all([heal_process(name, states[name]) for name in faulty])
+        faulty = [name for name, state in states.items() if state in ("paused", "stopped") or name in impaired]
+        healed = await _gather_all([heal_process(name, states[name]) for name in faulty])
+        if unresponsive := [name for name, state in states.items() if state == "unresponsive"]:
+            raise SupervisorUnreachable(unresponsive)
+        return healed
 
     async def heal_workloads() -> list[str]:
         await asyncio.wait([processes])  # a paused agent cannot heal its workloads

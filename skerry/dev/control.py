@@ -20,6 +20,8 @@ import msgspec
 
 from chaos.backends.leases import Lease
 from chaos.backends.protocols import AgentEndpoint, MachineFault, ProcessState
+from chaos.errors import SupervisorUnreachable
+from cluster.errors import OutcomeUnknown
 from cluster.faults.effects import NodeEvidence
 from cluster.net.tcp import join_address
 from skerry.client.client import Client
@@ -293,7 +295,9 @@ class RemoteCluster(ProcessControl):
 
         Raises:
             NoProcessControl: The process has no supervisor.
-            DevError: The supervisor is unreachable or rejected the request.
+            SupervisorUnreachable: The supervisor of `name` does not respond.
+            OutcomeUnknown: It stopped responding after the request was sent.
+            DevError: The supervisor rejected the request.
         """
         request = Request(op, name, lease, fault=fault)
         if not name:
@@ -309,19 +313,20 @@ class RemoteCluster(ProcessControl):
                 f"cannot {op} {name}: it has no supervisor",
                 hint=f"list its supervisor in {SUPERVISORS_VARIABLE}, or use a `skerry dev` cluster",
             )
+        unreachable = SupervisorUnreachable([name])
+        # A paused container accepts connections, and would carry the request out whenever it is unpaused.
+        if (await self._query(name, Request("states"))).states.get(name) == "unresponsive":
+            raise unreachable
         try:
             return await self._send(name, request, RESPONSE_TIMEOUT_S)
-        except (OSError, ValueError) as error:
-            raise DevError(
-                f"cannot {op} {name}: its supervisor does not respond: {str(error) or 'timed out'}",
-                hint=f"if its container is down, run `docker-compose up -d {name}`",
-            ) from None
+        except (OSError, ValueError):
+            raise OutcomeUnknown(unreachable.message, hint=unreachable.hint) from None
 
     async def _query(self, name: str, request: Request) -> Reply:
         try:
             return await self._send(name, request, QUERY_TIMEOUT_S)
         except (OSError, ValueError):
-            return Reply(ok=True, states={name: "stopped"})  # a process ends with its container
+            return Reply(ok=True, states={name: "unresponsive"})
 
     async def _send(self, name: str, request: Request, timeout_s: float) -> Reply:
         request = msgspec.structs.replace(request, token=supervisor_token(self.token, name))
@@ -383,7 +388,7 @@ async def find_apis(addresses: Sequence[str], token: str, *, degraded: bool = Fa
             found[left.pop()] = base_url(silent.pop())
     if silent:
         message = f"{silent[0]} does not respond" if found else f"no replica responds at {', '.join(silent)}"
-        raise Unreachable(message, hint="check the address, or run `skerry chaos heal` first")
+        raise Unreachable(message, hint="check the address; `skerry chaos heal` ends all faults, or says what is down")
     if missing := sorted(members - set(found)):
         raise UsageError(
             f"no API address is given for {', '.join(missing)}",

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+import socket
 import sys
 from collections.abc import AsyncIterator
 from itertools import product
@@ -13,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from chaos.backends.leases import FaultEvent, Lease
-from chaos.errors import TraceUnreadable
+from chaos.errors import SupervisorUnreachable, TraceUnreadable
 from chaos.trace.reader import read_trace
 from skerry.dev import child_process
 from skerry.dev.child_process import FAULT_OPS, Child
@@ -62,7 +63,7 @@ async def test_supervisor_outlives_a_kill_fault_but_not_a_crash(supervisor: asyn
         (cluster.pause, "paused"), (cluster.resume, "running"), (cluster.kill, "stopped"), (cluster.start, "running"),
     ):  # fmt: skip
         await operation("n1")
-        assert await cluster.states() == {"n1": state, "down": "stopped"}
+        assert await cluster.states() == {"n1": state, "down": "unresponsive"}
         assert await cluster.faults() == ([] if state == "running" else [f"{operation.__name__} of n1"])
     os.kill((await cluster.pids())["n1"], signal.SIGKILL)
     assert await asyncio.wait_for(supervisor, 30) == 137
@@ -72,9 +73,23 @@ async def test_wrong_token_and_unreachable_supervisor_are_errors(supervisor: asy
     for token in ("", "wrong", "sécret"):
         with pytest.raises(DevError, match="rejected the token"):
             await remote(token).kill("n1")
-    with pytest.raises(DevError, match="cannot pause down"):
+    with pytest.raises(SupervisorUnreachable, match="no response from the supervisor of down"):
         await remote().pause("down")
     assert (await remote().states())["n1"] == "running"
+
+
+async def test_frozen_supervisor_gets_no_fault_to_carry_out_later(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("skerry.dev.control.QUERY_TIMEOUT_S", 0.1)
+    with socket.create_server(("127.0.0.1", 0)) as frozen:
+        monkeypatch.setenv("SKERRY_SUPERVISORS", f"a1=127.0.0.1:{frozen.getsockname()[1]}")
+        async with asyncio.timeout(10):
+            with pytest.raises(SupervisorUnreachable):
+                await remote().kill("a1")
+        frozen.setblocking(False)
+        with frozen.accept()[0] as connection:
+            assert b"kill" not in connection.recv(4096)
+        with pytest.raises(BlockingIOError):
+            frozen.accept()
 
 
 async def reaches(state: str) -> None:
