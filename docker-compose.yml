@@ -95,9 +95,12 @@ x-monitoring: &monitoring
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
 
+# Each service that others dial has a `hostname`. That name survives `docker network disconnect` and `connect`, whereas
+# the service's name is an alias, which Docker forgets.
 services:
   n1:
     <<: *replica
+    hostname: n1
     environment:
       <<: *replica-environment
       SKERRY_REPLICA_ID: n1
@@ -106,6 +109,7 @@ services:
     volumes: ["n1-credentials:/run/skerry", "trace:/var/lib/skerry/trace", "n1:/var/lib/skerry/data"]
   n2:
     <<: *replica
+    hostname: n2
     environment:
       <<: *replica-environment
       SKERRY_REPLICA_ID: n2
@@ -114,6 +118,7 @@ services:
     volumes: ["n2-credentials:/run/skerry", "trace:/var/lib/skerry/trace", "n2:/var/lib/skerry/data"]
   n3:
     <<: *replica
+    hostname: n3
     environment:
       <<: *replica-environment
       SKERRY_REPLICA_ID: n3
@@ -123,34 +128,34 @@ services:
 
   a1:
     <<: *agent
+    hostname: a1
     environment:
       <<: *agent-environment
       SKERRY_AGENT_ID: a1
-      SKERRY_AGENT_ADDRESS: a1
       SKERRY_AGENT_REPLICAS: proxy:7211,proxy:7212,proxy:7213
     volumes: ["a1-credentials:/run/skerry", *uids, *registry-login, "trace:/var/lib/skerry/trace", "a1:/var/lib/skerry/data"]
   a2:
     <<: *agent
+    hostname: a2
     environment:
       <<: *agent-environment
       SKERRY_AGENT_ID: a2
-      SKERRY_AGENT_ADDRESS: a2
       SKERRY_AGENT_REPLICAS: proxy:7221,proxy:7222,proxy:7223
     volumes: ["a2-credentials:/run/skerry", *uids, *registry-login, "trace:/var/lib/skerry/trace", "a2:/var/lib/skerry/data"]
   a3:
     <<: *agent
+    hostname: a3
     environment:
       <<: *agent-environment
       SKERRY_AGENT_ID: a3
-      SKERRY_AGENT_ADDRESS: a3
       SKERRY_AGENT_REPLICAS: proxy:7231,proxy:7232,proxy:7233
     volumes: ["a3-credentials:/run/skerry", *uids, *registry-login, "trace:/var/lib/skerry/trace", "a3:/var/lib/skerry/data"]
   a4:
     <<: *agent
+    hostname: a4
     environment:
       <<: *agent-environment
       SKERRY_AGENT_ID: a4
-      SKERRY_AGENT_ADDRESS: a4
       SKERRY_AGENT_REPLICAS: proxy:7241,proxy:7242,proxy:7243
     volumes: ["a4-credentials:/run/skerry", *uids, *registry-login, "trace:/var/lib/skerry/trace", "a4:/var/lib/skerry/data"]
 
@@ -158,7 +163,7 @@ services:
     <<: *agent
     scale: 0
     environment:
-      <<: *agent-environment      # its name is its container's
+      <<: *agent-environment      # the nodes are named agent-1, agent-2, ...
       SKERRY_AGENT_REPLICAS: n1:7100,n2:7100,n3:7100
       SHARED_DATA_DIR: /var/lib/skerry/data     # each container takes a subdirectory for its data and certificate
       JOIN_TOKEN_FILE: /run/skerry-join/token   # written by `cli`
@@ -196,6 +201,7 @@ services:
 
   proxy:
     <<: *common
+    hostname: proxy
     command: >-
       skerry chaos proxy --listen 0.0.0.0:8474 --allow-clear-text --token-file /run/skerry/chaos-token
       --proxies /etc/skerry/proxies.json --trace /var/lib/skerry/trace
@@ -207,10 +213,12 @@ services:
     healthcheck:
       <<: *check
       test: ["CMD", "health", "--watch", "proxy"]
+    ports: ["127.0.0.1:${SKERRY_PORT_PROXY-7274}:8474"]   # not 8474, where the host may have a Toxiproxy of its own
     volumes: ["proxy-credentials:/run/skerry:ro", "trace:/var/lib/skerry/trace"]
 
   registry:                       # your own images: docker save IMAGE | docker-compose exec -T cli skerry image push -
     <<: *common
+    hostname: registry
     command: python -m skerry.dev.registry /var/lib/skerry/data /run/skerry/password 0.0.0.0:5000
     depends_on:
       credentials: {condition: service_completed_successfully}
@@ -254,6 +262,7 @@ services:
 
   gateway:                        # serves the routes; to do without: docker-compose up --scale gateway=0
     <<: *common
+    hostname: gateway
     command: run-service gateway
     cap_drop: [ALL]
     read_only: true

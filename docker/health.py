@@ -28,7 +28,7 @@ API = "127.0.0.1:7200"
 CHAOS_API = "127.0.0.1:8474"
 CREDENTIALS = os.environ.get("SKERRY_SECURITY_TLS_DIR", "/run/skerry")
 if "SHARED_DATA_DIR" in os.environ:  # a health check does not inherit what the entry point exports
-    CREDENTIALS = f"{os.environ['SHARED_DATA_DIR']}/{socket.gethostname()}/tls"
+    CREDENTIALS = "/run/skerry/tls"
 
 Result = tuple[bool, str]
 """Whether the container is healthy, and the responses that show it."""

@@ -48,8 +48,10 @@ class ComposeCluster:
     def __init__(self) -> None:
         self.project = f"skerry-test-{uuid.uuid4().hex[:8]}"
         clean = {key: value for key, value in os.environ.items() if not key.startswith(("SKERRY_", "COMPOSE_"))}
-        ports = {f"SKERRY_PORT_{name}": "" for name in ("N1", "N2", "N3", "GATEWAY")}  # empty: any free port
-        ports["SKERRY_PORT_UI"] = str(free_ports(1)[0])  # the dashboard must know its port to print its URL
+        ports = {f"SKERRY_PORT_{name}": "" for name in ("N1", "N2", "N3")}  # empty: any free port
+        # The dashboard must know its port to print its URL, and the others must keep theirs across a restart.
+        for name, port in zip(("UI", "GATEWAY", "PROXY"), free_ports(3), strict=True):
+            ports[f"SKERRY_PORT_{name}"] = str(port)
         self.environment = clean | ports | {"SKERRY_IMAGE": IMAGE, "COMPOSE_PROJECT_NAME": self.project}
         self.compose = compose_command()
         self._containers: dict[str, str] = {}

@@ -683,7 +683,7 @@ def test_an_agent_killed_outright_leaves_no_cgroup_behind(cluster: ComposeCluste
     """This test runs last. It kills an agent with running workloads, and leaves other workloads for the teardown."""
     cluster.json("run", "/examples/service.toml", "--wait")
     node = cluster.json("job", "show", "ticker")["allocations"][0]["node"]
-    # The extra agent of the previous test is a candidate too. Its node is named after its container, not its service.
+    # The extra agent of the previous test is a candidate too. Its node is not named like its service.
     container = cluster.container(node if node in SERVICES else "agent")
     assert cgroups_of(container)
     cluster.command("docker", "kill", "--signal", "KILL", container)

@@ -23,6 +23,18 @@ def test_an_agent_starts_after_the_replicas_and_is_stopped_before_them(agent: st
     assert {"n1", "n2", "n3", "proxy"} <= set(SERVICES[agent]["depends_on"])
 
 
+def test_every_service_that_is_dialled_keeps_its_name_when_it_is_reconnected() -> None:
+    """``docker network connect`` restores a host name, but not the alias that Compose gives a service."""
+    files = [ROOT / "docker/proxies.json", ROOT / "docker-compose.yml"]
+    dialled = {name for file in files for name in re.findall(r"([a-z]\w*):\d{4}\b", file.read_text())} & set(SERVICES)
+    assert len(dialled) == 10
+    assert {name: SERVICES[name].get("hostname") for name in dialled} == {name: name for name in dialled}
+
+
+def test_ports_are_published_only_on_loopback() -> None:
+    assert all(port.startswith("127.0.0.1:") for service in SERVICES.values() for port in service.get("ports", ()))
+
+
 def test_only_services_that_finish_are_not_restarted_and_no_volume_is_anonymous() -> None:
     policies = {
         name: service["restart"] for name, service in EVERY_SERVICE.items() if service["restart"] != "unless-stopped"
