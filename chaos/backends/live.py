@@ -314,9 +314,10 @@ async def heal_everything(cluster: Cluster) -> list[str]:
 
     async def heal_processes() -> list[str]:
         states, impaired = await asyncio.gather(cluster.states(), cluster.impaired())
-        faulty = [name for name, state in states.items() if state in ("paused", "stopped") or name in impaired]
-        healed = await _gather_all([heal_process(name, states[name]) for name in faulty])
-        if unresponsive := [name for name, state in states.items() if state == "unresponsive"]:
+        faulty = [name for name, state in states.items() if state != "running" or name in impaired]
+        unresponsive = [name for name in faulty if states[name] == "unresponsive"]
+        healed = await _gather_all([heal_process(name, states[name]) for name in faulty if name not in unresponsive])
+        if unresponsive:
             raise SupervisorUnreachable(unresponsive)
         return healed
 
