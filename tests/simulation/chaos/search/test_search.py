@@ -98,7 +98,8 @@ def test_directory_of_a_search_is_protected(chaos, tmp_path):
     with (tmp_path / "search.lock").open() as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         assert_refused("already running", "--resume", tmp_path)
-    assert_refused("is not empty", EXAMPLE, *SMALL, "--out", tmp_path.parent)
+    (tmp_path / "other" / "notes").mkdir(parents=True)
+    assert_refused("is not empty", EXAMPLE, *SMALL, "--out", tmp_path / "other")
     record, base = tmp_path / "trials.jsonl", tmp_path / "base.toml"
     record.write_text(record.read_text().replace('"seed":1,', '"seed":2,'))
     assert_refused("not the expected one", "--resume", tmp_path)
