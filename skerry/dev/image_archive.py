@@ -90,7 +90,7 @@ def open_archive(path: Path, what: str) -> list[SavedImage] | None:
             path.unlink()
             for name in filter(_LAYOUT_FILE.fullmatch, files):
                 _copy_member(file.fileno(), files[name], path / name)
-    except (tarfile.TarError, EOFError, zlib.error, lzma.LZMAError, ValueError, RecursionError) as error:
+    except (tarfile.TarError, EOFError, zlib.error, lzma.LZMAError, ValueError, IndexError, RecursionError) as error:
         message = f"{what} is not a complete image archive: {error}"
         raise UsageError(message, hint="create one with `docker save`") from None
     return None

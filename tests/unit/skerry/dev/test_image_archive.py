@@ -115,3 +115,12 @@ def test_layout_with_a_link_or_pipe_is_refused(
     plant(tmp_path / name)
     with pytest.raises(UsageError, match=f"'{name}' in the OCI layout"):
         push(LocalRegistry("127.0.0.1:1", "/nonexistent"), str(tmp_path), "app:1")
+
+
+def test_sparse_header_without_its_continuation_is_refused(tmp_path: Path) -> None:
+    header = bytearray(member("a", type=tarfile.GNUTYPE_SPARSE)[0].tobuf(tarfile.GNU_FORMAT))
+    header[482] = 1  # "is extended"
+    header[148:156] = b" " * 8
+    header[148:155] = b"%06o\0" % sum(header)
+    with pytest.raises(UsageError, match="not a complete image archive"):
+        opened(tmp_path, bytes(header))
