@@ -146,8 +146,8 @@ class Membership:
                     self._replication.reconfigure(begin_change(configuration, event.change))
                     return True
                 waited_ns = state.now_ns - event.now_ns
-                patience_ns = min(SLOW_TIMEOUTS * state.timeout_ns, SLOW_NS_MAX)
-                if rejection.code == QUORUM_AT_RISK and waited_ns < patience_ns:
+                wait_ns_max = min(SLOW_TIMEOUTS * state.timeout_ns, SLOW_NS_MAX)
+                if rejection.code == QUORUM_AT_RISK and waited_ns < wait_ns_max:
                     return False
                 state.effects.append(ChangeRefused(event.id, rejection.code, state.leader, rejection.message))
             else:
