@@ -143,13 +143,10 @@ class SupervisorUnreachable(ChaosError):
     retryable = True
 
     def __init__(self, names: Sequence[str]) -> None:
-        # From inside the cluster, a stopped, a paused and a disconnected container cannot be told apart. `up -d` alone
-        # would repair only the first.
-        services = " ".join(names)
+        # From inside, a stopped, a paused and a disconnected container look the same, and the project is not known.
         super().__init__(
             f"no response from the supervisor of {', '.join(names)}",
-            hint="undo what Docker did to the container, or replace it, which keeps its data: "
-            f"`docker-compose rm -sf {services} && docker-compose up -d --no-deps {services}`",
+            hint="undo what Docker did to the container; under docker/skerry, a further hint names the command",
         )
 
 

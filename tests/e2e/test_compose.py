@@ -363,11 +363,11 @@ def test_check_command_reads_only_shared_files_through_compose(host: HostUser) -
 
 @pytest.mark.slow
 @pytest.mark.parametrize("sudo", [False, True])
-def test_check_command_changes_only_the_results(host: HostUser, sudo: bool) -> None:
+def test_check_command_changes_only_the_results(cluster: ComposeCluster, host: HostUser, sudo: bool) -> None:
     script = host.directory / "build.sh"
     script.write_text("mine")
     os.chown(script, host.UID, host.UID)
-    check = "echo theirs >build.sh; touch new results/new; true"
+    check = "echo theirs >build.sh; touch new results/new /run/skerry-join/new; chmod 6755 results/new; true"
     scenario = f'name = "vandal"\nduration = "1s"\nexpect.check = "{check}"\nsystem.files = ["job.json"]'
     (host.directory / "chaos.toml").write_text(scenario)
     job = {"name": "idle", "command": ["sleep", "600"], "terminationGracePeriodSeconds": 0}
@@ -377,6 +377,8 @@ def test_check_command_changes_only_the_results(host: HostUser, sudo: bool) -> N
     assert (script.read_text(), (host.directory / "new").exists()) == ("mine", False)
     assert {path.name for path in (host.directory / "results").iterdir()} == {"first", "new"}
     assert (host.directory / "results").stat().st_uid == host.UID
+    assert (host.directory / "results/new").stat().st_mode & 0o7777 == 0o755
+    assert "new" not in cluster.command("docker", "exec", cluster.container("cli"), "ls", "/run/skerry-join").split()
 
 
 @pytest.mark.slow
