@@ -233,7 +233,7 @@ services:
     labels: [skerry.client]       # for docker/skerry
     cap_drop: [ALL]
     security_opt: ["no-new-privileges:true"]
-    environment:
+    environment: &client-environment
       <<: *registry-environment
       SKERRY_ADDRESS: n1:7200,n2:7200,n3:7200
       SKERRY_TOKEN_FILE: /run/skerry/token
@@ -280,6 +280,10 @@ services:
     command: skerry ui --listen 0.0.0.0:7200 --public-url http://127.0.0.1:${SKERRY_PORT_UI:-7200}
     depends_on: [a1, a2, a3, a4]  # not on their health, so that it prints its URL while `up -d` still waits
     ports: ["127.0.0.1:${SKERRY_PORT_UI:-7200}:7200"]
+    environment:
+      <<: *client-environment
+      SKERRY_DASHBOARD_TRACE: /var/lib/skerry/trace   # for the freezes and restarts that nobody injected
+    volumes: ["client-credentials:/run/skerry:ro", *registry-login, "runs:/runs", "trace:/var/lib/skerry/trace:ro"]
 
   prometheus-token:               # gives Prometheus a read-only token and the CA, and exits
     <<: *client

@@ -159,6 +159,7 @@ class Agent:
         self._execs = ExecService()
         self._dialer = Dialer(settings.replicas, settings.token, self, tracer, host.rng, host.network)
         self._contact = QuorumContact(settings.node, self._dialer, host.clock, tracer)
+        self._new_watchdog = partial(host.watchdog, "agent", tracer, self._contact.silent_ms)
         addresses = None if network is None else network.addresses
         self._work = ProvisionalWork(self._reconciler, capacity, data_dir, self._submit, tracer.emit, addresses)
         self._provisional = ProvisionalSession(self, self._work, self._dialer, settings, tracer, host)
@@ -225,6 +226,10 @@ class Agent:
             SandboxerGone: The sandboxer is running but does not respond.
             NotAdmitted: The cluster permanently rejects this node.
         """
+        with self._new_watchdog():
+            await self._run(stop, credentials)
+
+    async def _run(self, stop: asyncio.Event, credentials: Credentials | None) -> None:
         self._heartbeats.credentials = credentials
         work = asyncio.create_task(self._connect_loop(), name="agent-work")
         stopped = asyncio.create_task(stop.wait(), name="agent-stop")

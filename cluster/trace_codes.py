@@ -8,8 +8,13 @@ from __future__ import annotations
 from enum import StrEnum
 from typing import Final
 
-TRACE_VERSION: Final = 2
+TRACE_VERSION: Final = 3
 """Raise it when a reader begins to rely on a new code or field. It would miss violations in a trace without them."""
+
+TICK_MS: Final = 100
+"""How often a process checks whether it was frozen."""
+ALIVE_MS: Final = 1000
+"""The interval of a process's `alive` events. Each can be one tick late."""
 
 
 class NoteCode(StrEnum):

@@ -29,6 +29,7 @@ class QuorumContact:
         self._lease_sampler = lease.LeaseTraceSampler(lease_sample(tracer.heartbeat_sample))
         self._next_confirmation = asyncio.Event()
         self._accepted_ns = 0
+        self._confirmed_ns = lease.now_ns(clock)
 
     def session_started(self) -> None:
         """Note that a replica has accepted a session."""
@@ -37,9 +38,19 @@ class QuorumContact:
     def confirmed(self, sent_ns: int) -> float:
         """Note a confirmation. Return the session's age in seconds when the heartbeat was sent."""
         self._dialer.confirmed()
+        self._confirmed_ns = lease.now_ns(self._clock)
         self._next_confirmation.set()
         self._next_confirmation = asyncio.Event()
         return (sent_ns - self._accepted_ns) / 1e9
+
+    def silent_ms(self) -> int:
+        """Return the time since the last confirmation, or 0 during a session that has had one.
+
+        Only the session knows when its next confirmation is overdue, and it ends then.
+        """
+        if self._dialer.connected and self._confirmed_ns >= self._accepted_ns:
+            return 0
+        return (lease.now_ns(self._clock) - self._confirmed_ns) // lease.MS_NS
 
     async def watch(self, network: WorkloadNetwork) -> None:
         """Tell the network when the node loses the quorum, and when it regains it."""

@@ -37,6 +37,7 @@ from agents.sandboxer.server import RequestHandler, Server
 from agents.sandboxer.spec import OCI
 from agents.sandboxer.trace import ROLL_BYTES, TraceFiles, Tracer, meta_fields
 from cluster.runtime.data_format import is_outdated
+from cluster.telemetry.watchdog import Watchdog
 
 REMOVE_S_MAX: Final = 10.0
 READY: Final = b"ready"
@@ -175,6 +176,8 @@ class Sandboxer:
             true_ns=clock.true_ns,
         )
         self._tracer.emit("meta", **meta_fields(options.node, options.revision))
+        call_later = self._loop.call_later if trace_files else None
+        self._watchdog = Watchdog("sandboxer", self._tracer.emit, call_later=call_later)
         self._status = 0
 
     def _probe_drivers(self, options: argparse.Namespace) -> Prober:
@@ -195,6 +198,7 @@ class Sandboxer:
         self._handler.attach(self._runtime, self._finish)
         self._server.listen(self._handler.handle, self._handler.on_disconnect)
         self._runtime.start()
+        self._watchdog.start()  # only now, so that its first event proves that nothing is left to adopt
         self._runtime.reap_orphans()  # left by the smoke run
         syscalls.set_name("skerry-sandbox")
         _log(f"ready; isolation: {self._isolation.level} {self._isolation.reason}".rstrip())
@@ -240,6 +244,7 @@ class Sandboxer:
                 self._status = 1
             if self._isolation.uid_claim is not None:
                 self._isolation.uid_claim.close()
+        self._watchdog.stop()
         self._journal.close()
         self._server.stop_listening()
         for caller in finish.callers:

@@ -305,6 +305,11 @@ class Runtime:
         self._kernel = kernel
         self._boot_id = kernel.boot_id()
         self._orphan_cgroups = recovery.orphan_cgroups
+        self._found_dead = {
+            (found.meta.key, found.meta.restarts) for found in recovery.state.attempts if found.status is not None
+        }
+        self._awaiting_status_ns: dict[Key, int] = {}
+        """When each adopted process exited whose exit is not traced yet."""
         for key, item in recovery.processes.items():
             self._adopt(key, item)
         network.remove_stale()
@@ -509,6 +514,10 @@ class Runtime:
         details: dict[str, object] = {}
         if effect.kind == "exited":
             details["exit"] = msgspec.to_builtins(record.exit)
+            if ((record.allocation, record.epoch), record.restarts) in self._found_dead:
+                details["found_dead"] = True
+            if exited_ns := self._awaiting_status_ns.pop((record.allocation, record.epoch), 0):
+                details["late_ms"] = (self._loop.now_ns() - exited_ns) // 1_000_000
         if record.awaits_restart:
             details["awaits_restart"] = True
         if record.restarts:
@@ -682,6 +691,7 @@ class Runtime:
             status = self._kernel.wait(handle.pidfd)
         except ChildProcessError:
             self._loop.remove(handle.pidfd)
+            self._awaiting_status_ns[handle.key] = self._loop.now_ns()
             self._poll_adopted_status(handle, self._loop.now_ns() + int(ADOPTED_STATUS_TIMEOUT_S * 1e9))
             return
         if status is not None:

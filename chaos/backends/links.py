@@ -126,7 +126,7 @@ class ProxyLinks:
         try:
             if self._extended:
                 lease = self._holder.lease(lambda event: event.id.startswith(f"{fault}:"))
-                await self._client.add_fault(fault, calls, lease)
+                await self._client.add_fault(fault, calls, lease, pairs, effect)
             else:
                 await self._client.add_toxics(calls)
         except BaseException:  # some toxics may be in place, also after a cancellation

@@ -58,6 +58,8 @@ class Cluster(Protocol):
     """Token for the proxy's API, or None if it needs none."""
     trace: Path
     """Local directory for the run's trace."""
+    live_trace: Path | None
+    """The directory into which the cluster's processes write their trace, if it can be read from here."""
     checkpoint: Path
     """Where runs on this cluster keep their `chaos.trace.excerpt.checkpoint.Checkpoint`."""
     netns: dict[str, Any] | None
@@ -310,7 +312,7 @@ async def heal_everything(cluster: Cluster) -> list[str]:
         await cluster.request("start", name)  # which ends every fault on it
         if state == "running":
             return [f"the clock and disk of {name} restored"]
-        return [f"{name} {'started' if state == 'stopped' else 'resumed'}"]
+        return [f"{name} {'resumed' if state == 'paused' else 'started'}"]
 
     async def heal_processes() -> list[str]:
         states, impaired = await asyncio.gather(cluster.states(), cluster.impaired())

@@ -27,7 +27,7 @@ from scheduler.model.containers.images import ForeignImage, ImageRequest, PullSt
 FAILURES_SHOWN_MAX = 12
 
 T = TypeVar("T")
-ProcessState = Literal["running", "paused", "stopped", "unresponsive"]
+ProcessState = Literal["running", "paused", "stopped", "exited", "unresponsive"]
 """A process is unresponsive if its supervisor is. It may be dead, frozen, or running without a network."""
 AllocationState = Literal["starting", "running", "paused", "exited"]
 

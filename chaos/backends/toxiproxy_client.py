@@ -19,7 +19,7 @@ from msgspec import Struct
 
 from chaos.backends.leases import Lease
 from chaos.errors import ProxyRefused, ProxyUnreachable
-from cluster.faults.effects import LinkTraffic
+from cluster.faults.effects import LinkEffect, LinkTraffic, Pair
 
 with warnings.catch_warnings():
     warnings.simplefilter("ignore")  # written for Python 2 and 3 at once
@@ -182,9 +182,12 @@ class ToxiproxyClient:
         version: str = await self._call(lambda: _api.APIConsumer.get("/version").text)
         return "+skerry" in version
 
-    async def add_fault(self, id: str, calls: Iterable[ToxicCall], lease: Lease) -> None:
-        """Create toxics atomically and under a lease. Only Skerry's server supports this."""
-        body = msgspec.to_builtins({"id": id, "lease": lease, "toxics": list(calls)})
+    async def add_fault(
+        self, id: str, calls: Iterable[ToxicCall], lease: Lease, links: Iterable[Pair], effect: LinkEffect
+    ) -> None:
+        """Create toxics atomically and under a lease. Only Skerry's server can, and it traces `links` and `effect`."""
+        fault = {"id": id, "lease": lease, "toxics": list(calls), "links": list(links), "link_effect": effect}
+        body = msgspec.to_builtins(fault)
         await self._call(lambda: _api.APIConsumer.post("/faults", json=body))
 
     async def remove_fault(self, id: str, holder: str) -> list[LinkTraffic]:

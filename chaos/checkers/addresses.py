@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from chaos.checkers.base import Finding, Verdict
 from chaos.checkers.scheduler.placement import applied_streams
-from chaos.trace.attempts import Attempt, all_attempts, overlap_ms
+from chaos.trace.attempts import Attempt, all_attempts, may_have_overlapped, overlap_ms
 from chaos.trace.events import Event, Trace
 
 
@@ -37,12 +37,12 @@ def unique_addresses(trace: Trace) -> Finding:
         running: list[Attempt] = []
         for newer in sorted(holders, key=lambda attempt: attempt.start_ms):
             verdict.checked += 1
-            running = [older for older in running if overlap_ms(older, newer)]
+            running = [older for older in running if overlap_ms(older, newer) or may_have_overlapped(older, newer)]
             for older in running:
                 is_exempt = older.node != newer.node and not removed.isdisjoint((older.node, newer.node))
                 if is_exempt or (older.node, older.allocation) == (newer.node, newer.allocation):
                     continue
-                if not older.certain:
+                if not overlap_ms(older, newer):
                     verdict.unknown(f"the end of {older.allocation} on {older.node} is not in the trace")
                     continue
                 verdict.violated(

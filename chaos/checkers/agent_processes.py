@@ -10,10 +10,18 @@ from collections.abc import Iterator
 from typing import Any
 
 from chaos.checkers.base import ORDER_TOLERANCE_S, Finding, Verdict
-from chaos.trace.attempts import Attempt, all_attempts, attempts, overlap_candidates, overlap_ms, powered_off
+from chaos.trace.attempts import (
+    Attempt,
+    all_attempts,
+    attempts,
+    may_have_overlapped,
+    overlap_candidates,
+    overlap_ms,
+    overlapped_while_frozen,
+)
 from chaos.trace.capacity import Allocatable
-from chaos.trace.events import Event, Trace
-from chaos.trace.faults import FaultInterval, fault_intervals, timing_fault
+from chaos.trace.events import Event, Incarnation, Trace
+from chaos.trace.faults import known_faults, timing_fault
 from chaos.trace.migrations import is_destination, stopped_epochs, surplus_copies
 from chaos.trace.provisional import NOT_ADOPTED, fork_events, is_adopted_between, log_position
 from cluster.trace_codes import NoteCode
@@ -52,22 +60,22 @@ def at_most_one_process(trace: Trace) -> Finding:
         if older.node in declared_off and declared_off[older.node].hlc < newer.started.hlc:
             continue
         overlap = overlap_ms(older, newer)
-        if overlap and may_overlap(trace, older, newer):
+        is_undecided = may_have_overlapped(older, newer)
+        if (overlap or is_undecided) and may_overlap(trace, older, newer):
             verdict.checked += 1
             continue
-        if older.ended is None and not older.certain:
+        if is_undecided:
             verdict.unknown(f"the end of {older.allocation} epoch {older.epoch} on {older.node} is not in the trace")
             continue
-        timing = _voiding_fault(trace, older, newer) if overlap else None
-        if timing is not None:
-            verdict.unknown(f"{older.allocation} ran twice at once under {timing.kind}, which voids the guarantee")
+        if overlap and (fault := _voiding_fault(trace, older, newer)):
+            verdict.unknown(f"{older.allocation} ran twice at once under {fault}, which voids the guarantee")
             continue
         verdict.checked += 1
         if overlap:
             evidence = [event for event in (older.started, newer.started, older.ended) if event is not None]
             verdict.violated(
                 f"{older.allocation} ran on {older.node} (epoch {older.epoch}) and on {newer.node} "
-                f"(epoch {newer.epoch}) at once, for {overlap} ms",
+                f"(epoch {newer.epoch}) at once, for {'' if older.certain else 'at least '}{overlap} ms",
                 *evidence,
             )
     # With no pair to compare, the allocations that ran only once are the evidence that the invariant held.
@@ -156,9 +164,8 @@ def surplus_copy_stops(trace: Trace) -> Finding:
         if not is_still_kept or old.allocation in outdated:  # otherwise it has no stop order that could be deferred
             due_s = max(due_s, _deferred_until(trace, old, back))
         deadline_s = _fault_free_until(trace, old.node, due_s, allowed_s)
-        overdue = (old.ended or trace.events[-1]).t > deadline_s
-        # An attempt is uncertain if it has no exit and its node's last events may be missing from the trace.
-        if not old.certain or (old.ended is None and not overdue):
+        overdue = old.end_ms / 1000 > deadline_s
+        if not overdue and (old.ended is None or old.ended.t > deadline_s):
             verdict.unknown(f"the end of {old.allocation} epoch {old.epoch} on {old.node} is not in the trace")
             continue
         verdict.checked += 1
@@ -195,7 +202,7 @@ def _may_be_blind(trace: Trace, since_s: float, until_s: float) -> bool:
     """Return whether a period has an election, or faults on a replica or on all nodes."""
     if any(since_s <= event.t <= until_s for event in trace.kind("role")):
         return True
-    faults = [fault for fault in trace.derive(fault_intervals) if fault.overlaps(since_s, until_s)]
+    faults = [fault for fault in trace.derive(known_faults) if fault.overlaps(since_s, until_s)]
     if any(not fault.nodes or any(map(fault.touches, trace.voters)) for fault in faults):
         return True
     return all(any(fault.touches(node) for fault in faults) for node, _ in trace.derive(_node_changes))
@@ -208,10 +215,10 @@ def _bound_at(bind: Event) -> int:
 
 def _fault_free_until(trace: Trace, node: str, since_s: float, length_s: float) -> float:
     """Return the end of the first period of `length_s` after `since_s` without a fault on the node or a replica."""
-    for fault in trace.derive(fault_intervals):
+    for fault in trace.derive(known_faults):
         relevant = not fault.nodes or any(map(fault.touches, (node, *trace.voters)))
         if relevant and fault.overlaps(since_s, since_s + length_s):
-            since_s = fault.until_s
+            since_s = max(since_s, fault.until_s)
     return since_s + length_s
 
 
@@ -225,9 +232,13 @@ def _declared_off(trace: Trace) -> dict[str, Event]:
     return found
 
 
-def _voiding_fault(trace: Trace, older: Attempt, newer: Attempt) -> FaultInterval | None:
-    """Return a timing fault on the older node or on any replica that voids the guarantee, if there is one."""
-    return timing_fault(trace, (older.node, *trace.voters), older.start_ms / 1000, newer.start_ms / 1000)
+def _voiding_fault(trace: Trace, older: Attempt, newer: Attempt) -> str:
+    """Name a timing fault on the older node or on any replica that voids the guarantee, or return ""."""
+    # A busy machine has many short freezes, so an observed one must account for the overlap itself.
+    nodes, since_s, until_s = (older.node, *trace.voters), older.start_ms / 1000, newer.start_ms / 1000
+    if injected := timing_fault(trace, nodes, since_s, until_s, is_injected=True):
+        return injected.kind
+    return f"a freeze of {older.node}" if overlapped_while_frozen(trace, older, newer) else ""
 
 
 def no_unrequested_stop(trace: Trace) -> Finding:
@@ -437,9 +448,8 @@ def capacity_on_nodes(trace: Trace) -> Finding:
     begin, end = trace.derive(lifecycle_actions)
     allocatable, peak = Allocatable(), dict[str, dict[str, int]]()
     requests: dict[AttemptId, dict[str, Any]] = {}
-    running: dict[str, dict[AttemptId, Event]] = {}
-    off = {id(fault): node for node, faults in trace.derive(powered_off).items() for fault in faults}
-    for event in trace.kind("node", "pool", "place", "provisional", "run", "fault"):
+    running: dict[Incarnation, dict[AttemptId, Event]] = {}  # a new sandboxer has only what it adopts
+    for event in trace.kind("node", "pool", "place", "provisional", "run"):
         if event.k in ("node", "pool"):
             for node in allocatable.update(event):
                 _raise_limits(peak.setdefault(node, {}), allocatable.of(node))
@@ -449,13 +459,12 @@ def capacity_on_nodes(trace: Trace) -> Finding:
             elif event.k == "provisional" and event.get("do") == "admit":
                 # A node can grow while it has no quorum to register with.
                 _raise_limits(peak.setdefault(event.n, {}), event.mapping("capacity"))
-        elif event.k == "fault":
-            if id(event) in off:
-                running.pop(off[id(event)], None)
         elif event.get("do") == end:
-            running.get(event.n, {}).pop(attempt_of(event), None)
+            running.get((event.n, event.inc), {}).pop(attempt_of(event), None)
+        elif event.get("do") == "adopt" and begin == "start":
+            running.setdefault((event.n, event.inc), {})[attempt_of(event)] = event
         elif event.get("do") == begin:
-            node_attempts = running.setdefault(event.n, {})
+            node_attempts = running.setdefault((event.n, event.inc), {})
             node_attempts[attempt_of(event)] = event
             if trace.incarnations[event.n, event.inc].gap:
                 verdict.unknown(f"the trace of {event.n} has gaps")
@@ -488,7 +497,7 @@ def _check_fit(
 
 
 def freed_by_exit(trace: Trace) -> Finding:
-    """Check that an attempt's capacity is freed only after it exits or its machine loses power.
+    """Check that an attempt's capacity is freed only after it exits.
 
     Capacity freed by removing a node is exempt, because the operator asserts that the machine is gone.
     """
@@ -513,14 +522,13 @@ def freed_by_exit(trace: Trace) -> Finding:
 
 
 def _check_freed(verdict: Verdict, trace: Trace, release: Event, start: Event, exit_event: Event | None) -> None:
-    """Check one release against the start of its attempt, and against its exit or a power loss of its node."""
+    """Check one release against the start of its attempt, and against its exit."""
     allocation, epoch = attempt_of(release)
-    off = trace.derive(powered_off).get(start.n, [])
     had_exited = exit_event is not None and exit_event.t <= release.t + ORDER_TOLERANCE_S
     if start.t > release.t + ORDER_TOLERANCE_S:
         verdict.checked += 1
         verdict.violated(f"{allocation} started on {start.n} after its capacity was freed", release, start)
-    elif had_exited or any(start.t <= power_loss.t <= release.t for power_loss in off):
+    elif had_exited:
         verdict.checked += 1
     elif start.get("do") == "start" and not _trace_is_complete(trace, start):
         verdict.unknown(f"the end of {allocation} on {start.n} may be missing")
@@ -548,7 +556,7 @@ def no_orphan(trace: Trace) -> Finding:
     evicted it.
     """
     verdict = Verdict("no-orphan")
-    faults = trace.derive(fault_intervals)
+    faults = trace.derive(known_faults)
     last_heal_s = max((fault.until_s for fault in faults if fault.heal is not None), default=0.0)
     has_converged = any(event.text("code") == NoteCode.SETTLED for event in trace.kind("note"))
     cutoff_s = _orphan_cutoff_s(trace, has_converged=has_converged)
@@ -561,12 +569,12 @@ def no_orphan(trace: Trace) -> Finding:
             continue  # it replaces nothing, and its `keep` event makes it unwanted
         terminations.update(event)
     unhealed = {node for fault in faults if fault.heal is None for node in fault.nodes}
-    power_losses = trace.derive(powered_off)
+    histories = trace.derive(attempts)
     for attempt, start in _running_at_end(trace).items():
         if start.n in unhealed:
             continue  # the stop order may be unable to reach the node
-        if any(start.hlc < fault.hlc for fault in power_losses.get(start.n, ())):
-            continue  # a power loss ends processes without an exit event
+        if any(ran.started is start and not ran.certain for ran in histories.get(attempt[0], ())):
+            continue  # it may have died with its sandboxer, which leaves no exit event
         verdict.checked += 1
         termination = terminations.of(attempt, log_position(trace, *attempt))
         if termination is not None and termination.t < cutoff_s:

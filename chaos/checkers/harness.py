@@ -8,6 +8,7 @@ from itertools import pairwise
 from chaos.checkers.base import Finding, Verdict
 from chaos.trace.events import FLUSH_MS, Event, Incarnation, Trace
 from chaos.trace.faults import FaultInterval, fault_intervals
+from chaos.trace.reachability import independent_faults
 
 
 def trace_complete(trace: Trace) -> Finding:
@@ -70,7 +71,7 @@ def absent_voters(trace: Trace) -> list[str]:
 def weaknesses(trace: Trace) -> list[str]:
     """Return the reasons why a clean result would prove little, if any."""
     reasons = []
-    if not trace.kind("fault"):
+    if not trace.derive(independent_faults):
         reasons.append("no fault was injected")
     if not any(event.get("ph") == "ok" for event in trace.kind("op")):
         reasons.append("no operation succeeded")

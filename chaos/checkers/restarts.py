@@ -10,7 +10,7 @@ from agents.sandboxer.protocol import MAIN
 from chaos.checkers.agent_processes import AttemptId, attempt_of, is_lease_granted, is_stop_ordered
 from chaos.checkers.base import Finding, Verdict
 from chaos.trace.events import Event, Trace
-from chaos.trace.faults import fault_intervals
+from chaos.trace.faults import known_faults
 from chaos.trace.provisional import fork_events
 
 BACKOFF_MAX_S: Final = 30.0
@@ -91,7 +91,7 @@ def _is_excused(trace: Trace, exited: Event, due_s: float, history: list[Event])
     `history` has the `run` events of the container's attempt.
     """
     # A fault on the node itself can delay the restart. A network fault cannot, because a restart needs no replica.
-    for fault in trace.derive(fault_intervals):
+    for fault in trace.derive(known_faults):
         if not fault.on_links and fault.touches(exited.n) and fault.overlaps(exited.t - RESTART_SLACK_S, due_s):
             return True
 

@@ -10,6 +10,7 @@ from chaos.checkers.base import ORDER_TOLERANCE_S, Finding, Verdict
 from chaos.history.operations import absent_from_s
 from chaos.trace.events import Event, Trace
 from chaos.trace.faults import known_faults
+from chaos.trace.writes import lost_first_attempts
 from scheduler.state.apply.clock_steps import STEP_MS
 
 
@@ -93,6 +94,8 @@ def external_consistency(trace: Trace) -> Finding:
         first, timestamp_s = invoked[request], timestamp_us / 1e6
         if timestamp_s > event.t + ORDER_TOLERANCE_S:
             early.append((event, timestamp_s))
+        elif request in trace.derive(lost_first_attempts):
+            continue
         elif first is not event and timestamp_s < first.t - ORDER_TOLERANCE_S:
             text = f"{request[1]} got a timestamp {1000 * (first.t - timestamp_s):.0f} ms before it was sent"
             verdict.violated(text, first, event)

@@ -11,8 +11,9 @@ from msgspec import Struct
 
 from chaos.faults.registry import FAULTS
 from chaos.trace.events import Event, Trace
-from chaos.trace.faults import HEALTHY, FaultInterval, fault_intervals
+from chaos.trace.faults import HEALTHY, FaultInterval, injected_faults
 from chaos.trace.members import member_links, member_name, member_roles, members_at, target_name
+from chaos.trace.processes import interruptions
 from chaos.trace.reachability import shape_of
 from chaos.trace.sentence import duration, format_bytes, join_names, join_some, pluralise
 from cluster.faults.effects import LinkEffect, Pair
@@ -54,11 +55,11 @@ class DescribedFault(Struct, frozen=True):
 
 
 def described_faults(trace: Trace) -> list[DescribedFault]:
-    """Describe every fault, in order."""
+    """Describe every injected fault, in order."""
     found = []
     bursts: list[list[FaultInterval]] = []
     flaps: dict[str, list[FaultInterval]] = {}
-    for interval in trace.derive(fault_intervals):
+    for interval in trace.derive(injected_faults):
         if interval.is_incomplete:
             name = _fault_name(trace, interval)
             text = f"{name[0].upper()}{name[1:]} failed to apply, and took effect in part or not at all"
@@ -247,6 +248,8 @@ def leader_at(trace: Trace, at: Event) -> str:
             leading[event.n] = event
     for led in sorted(leading.values(), key=lambda event: -event.number("term")):
         info = trace.incarnations[led.n, led.inc]
-        if all(end is None or end >= at.hlc for end in (info.killed_hlc, info.next_hlc)):
+        stops = (seen for seen in trace.derive(interruptions) if seen.is_stop and seen.began.inc == led.inc)
+        ends = (info.killed_hlc, info.next_hlc, *(seen.since_ms << 16 for seen in stops))
+        if all(end is None or end >= at.hlc for end in ends):
             return led.n
     return ""

@@ -10,6 +10,7 @@ from msgspec import Struct
 
 from chaos.trace.events import Event, Trace
 from chaos.trace.provisional import provisionally_edited
+from chaos.trace.writes import lost_first_attempts
 
 NEVER: Final = float("inf")
 """The return time of an operation that got no response."""
@@ -54,12 +55,13 @@ class _Request:
 
     def __init__(self, first: Event) -> None:
         self.first = first
+        self.called_s = first.t
         self.response: Event | None = None
         self.rejected = True
 
     def add(self, event: Event) -> None:
         if event.t < self.first.t:
-            self.first = event
+            self.first, self.called_s = event, event.t
         phase = event.get("ph")
         if phase == "ok":
             if self.response is None or event.t < self.response.t:
@@ -121,8 +123,15 @@ def job_history(trace: Trace) -> list[Operation]:
             call = calls[key] = _Request(event)
         in_flight[key] = in_flight.get(key, 0) + (1 if event.get("ph") == "invoke" else -1)
         call.add(event)
+    untraced = []
+    jobs = {job for _, job, _ in calls}
+    for (job, request), (applied, sent_s) in trace.derive(lost_first_attempts).items():
+        if call := calls.get((applied.text("do"), job, request)):
+            call.called_s, call.rejected = min(call.called_s, sent_s), False
+        elif applied.get("do") == "submit" and job in jobs:
+            untraced.append(Operation(job, sent_s, NEVER, "submit", UNKNOWN, applied.ref))
     operations = (_operation(key[0], call, in_flight[key]) for key, call in calls.items())
-    return [operation for operation in operations if operation is not None]
+    return [operation for operation in operations if operation is not None] + untraced
 
 
 def _created_jobs(trace: Trace) -> set[str] | None:
@@ -143,12 +152,12 @@ def _operation(name: str, call: _Request, in_flight: int) -> Operation | None:
     if response is None:
         if name != "submit" or (call.rejected and in_flight <= 0):
             return None  # it failed, or has no observable effect
-        return Operation(key, first.t, NEVER, call_input, UNKNOWN, ref)
+        return Operation(key, call.called_s, NEVER, call_input, UNKNOWN, ref)
     value = response.mapping("value")
     version, index = value.get("version"), value.get("index")
     if not isinstance(version, int) or (index is None and name != "read"):
         return None
-    return Operation(key, first.t, response.t, call_input, (version, index), ref)
+    return Operation(key, call.called_s, response.t, call_input, (version, index), ref)
 
 
 def lock_history(trace: Trace) -> list[Operation]:

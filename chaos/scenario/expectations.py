@@ -11,7 +11,7 @@ from chaos.scenario.recovery import Recovery
 from chaos.scenario.schema import MINIMUMS, PER_ALLOCATION
 from chaos.trace.events import Trace
 from chaos.trace.writes import load_note
-from chaos.verdict.causes import election_timeout_ms, leader_losses
+from chaos.verdict.causes import election_timeout_ms, is_observed, leader_losses
 from chaos.verdict.claims import STATUS_OF, Claim, Kind
 from chaos.verdict.stalls import OVERLOAD_SHARE, StallMeter, describe_stall
 from cluster.trace_codes import NoteCode
@@ -92,7 +92,8 @@ def stall_behind_elections(trace: Trace, run: str, limit: int, stalls: StallMete
     elections = counted_elections(trace, run)
     excuses = []
     for loss in trace.derive(leader_losses):
-        if loss.successor not in elections or loss.cause is not None:
+        # A stall of the whole machine also shows as a freeze of the leader.
+        if loss.successor not in elections or (loss.cause is not None and not is_observed(trace, loss.cause)):
             continue
         timeout_s = election_timeout_ms(trace, loss.ended.n, loss.ended) / 1000
         ended_s = load_began_s + (loss.ended.t - started.t)

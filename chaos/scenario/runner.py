@@ -44,6 +44,7 @@ from chaos.system.images import prefetch
 from chaos.system.waiting import announcing_wait
 from chaos.trace.clock import never_started
 from chaos.trace.events import Trace
+from chaos.trace.faults import RESTART, fault_intervals
 from chaos.trace.sentence import pluralise
 from chaos.trace.writes import load_note
 from chaos.verdict.assertions import is_waived
@@ -57,7 +58,7 @@ from chaos.verdict.claims import (
     unreached_claims,
     validity_claim,
 )
-from chaos.verdict.foreign_faults import active_fault, foreign_fault
+from chaos.verdict.foreign_faults import active_fault, foreign_fault, observed_fault
 from chaos.verdict.moments import with_moment
 from chaos.verdict.stalls import Deadline, StallMeter, now_s
 from chaos.verdict.steps import failed_step, steps_claim
@@ -535,10 +536,15 @@ def _resolve_sides(selectors: Mapping[str, str], roles: Roles, rng: Random) -> d
 
 def ended_early(trace: Trace, run: str) -> list[str]:
     """Describe the faults of a run that were not healed by the run itself, and so did not last as planned."""
-    causes = {EXPIRED: "its lease expired because the harness stalled", BY_HAND: "another client healed it"}
+    causes = {
+        EXPIRED: "its lease expired, because the harness stalled or got no response",
+        BY_HAND: "another client healed it",
+        RESTART: "the proxy or supervisor that applied it was restarted",
+    }
+    heals = (fault.heal for fault in trace.derive(fault_intervals) if fault.heal)
     return [
         f"the {heal.text('kind')} of {heal.text('target')} ended early: {causes[heal.text('by')]}"
-        for heal in trace.kind("heal")
+        for heal in heals
         if heal.text("id").startswith(f"{run}-") and heal.text("by") in causes
     ]
 
@@ -556,11 +562,12 @@ def evaluate_run(scenario: Scenario, trace: Trace, run: Run, where: str) -> RunR
     # The possible excuses. Each is a description, or "".
     stall = run.stalls.describe_if_severe(*run.load_s)
     unhealed = _unhealed_fault(run)
-    disturbance = run.disturbance or foreign_fault(trace, run.id)
+    foreign = run.disturbance or foreign_fault(trace, run.id)
+    disturbance = foreign or observed_fault(trace, run.id)  # which may be a stall of the machine, so a pass stands
 
     history, defaults = _judge_system(trace, run, stall=stall, unhealed=unhealed, disturbance=disturbance)
-    if disturbance:
-        defaults.append(Claim(UNDISTURBED, "validity", "undecided", disturbance))
+    if foreign:
+        defaults.append(Claim(UNDISTURBED, "validity", "undecided", foreign))
     idle, idle_by_design = idle_cuts(trace, run.proofs)
     if run.proofs or run.unproven:
         exercised = _exercised_claim(scenario, trace, run, idle)

@@ -426,6 +426,8 @@ class SimSandboxer:
         self.journal.open()
         self._handler.attach(self._runtime, self._finish)
         self._runtime.start()
+        self._watchdog = host.watchdog("sandboxer", tracer)
+        self._watchdog.start()
 
     def _hello(self, incarnation: str) -> SandboxerHello:
         return SandboxerHello(
@@ -442,6 +444,7 @@ class SimSandboxer:
         )
 
     def _finish(self, finish: events.Finish) -> None:
+        self._watchdog.stop()
         groups = self._kernel.groups
         if finish.clean:
             for name in groups.names():

@@ -39,6 +39,8 @@ from cluster.runtime.compat import patch_asyncio_timeout
 from cluster.runtime.rng import SeededRng
 from cluster.telemetry.metrics import Durations
 from cluster.telemetry.trace import Tracer, new_incarnation
+from cluster.telemetry.watchdog import Usage, Watchdog
+from cluster.trace_codes import TICK_MS
 
 T = TypeVar("T")
 BOOT_NS_MAX: Final = 100 * NS_PER_S
@@ -155,6 +157,7 @@ class SimHost:
             if incarnation.halted and not self._is_stopped(incarnation):
                 incarnation.halted = False
                 loop.release(incarnation)
+        self.world.tick_watchdogs()  # a real timer is overdue after a pause
         stalled, self.stalled = self.stalled, []
         for end in stalled:
             if self._is_stopped(end.incarnation):
@@ -212,6 +215,13 @@ class ProcessHost:
         tracer = Tracer(node, sink, TrueClock(world.loop), incarnation=incarnation, heartbeat_sample=heartbeat_sample)
         self.incarnation.attach_tracer(tracer)
         return tracer
+
+    def watchdog(self, name: str, tracer: Tracer, silent_ms: Callable[[], int] = int) -> Watchdog:
+        """Create a watchdog that the world ticks whenever this process runs."""
+        world = self.machine.world
+        watchdog = Watchdog(name, tracer.emit, silent_ms=silent_ms, usage=lambda: Usage(world.now_ns))
+        world.add_watchdog(self.incarnation, watchdog)
+        return watchdog
 
     def startup_complete(self) -> None:
         """Do nothing: the garbage collector is disabled during a simulation."""
@@ -313,6 +323,7 @@ class World:
         self.network = self.loop.network = SimNetwork(self.loop, self.stream("net"), latency_ns=latency_ns, loss=loss)
         self.logs = LogCapture(log_level, lambda: self.loop.now, self.loop.call_exception_handler)
         self.hosts: dict[str, SimHost] = {}
+        self._watchdogs: list[tuple[Incarnation, Watchdog]] = []
         self._clocks = self.stream("clock")
         self._patches = Patches(self.stream("global"))
         self._open = False
@@ -374,6 +385,7 @@ class World:
                 warnings.simplefilter("ignore")
                 self.loop.destroy()
                 self.hosts.clear()
+                self._watchdogs.clear()
                 self.network.shut_down()
                 gc.collect()
         finally:
@@ -397,6 +409,17 @@ class World:
         storage = DiskLatency(self.loop, self.stream(f"disk:{name}"), sync_ns)
         host = self.hosts[name] = SimHost(self, name, clock=clock, storage=storage, torn=torn)
         return host
+
+    def add_watchdog(self, incarnation: Incarnation, watchdog: Watchdog) -> None:
+        """Tick a watchdog for as long as its process lives."""
+        self._watchdogs = [*(pair for pair in self._watchdogs if not pair[0].dead), (incarnation, watchdog)]
+        self.loop.observe_every(TICK_MS * 1_000_000, self.tick_watchdogs)
+
+    def tick_watchdogs(self) -> None:
+        """Tick the watchdogs of the processes that are neither dead nor paused."""
+        for incarnation, watchdog in self._watchdogs:
+            if not incarnation.halted:
+                watchdog.tick()
 
     # -- running ------------------------------------------------------------------------------
 

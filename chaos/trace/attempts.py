@@ -2,6 +2,9 @@
 
 The simulated kernel's events are used if the trace has them, otherwise the sandboxer's. Comparisons across real
 machines are only as accurate as their clocks.
+
+A sandboxer sees its workloads exit, so an attempt is known to run for as long as the sandboxer that started or adopted
+it is alive. If that dies too, the attempt's end is known only to lie between its last event and the next sandboxer's.
 """
 
 from __future__ import annotations
@@ -13,9 +16,9 @@ from typing import Any
 from msgspec import Struct
 
 from chaos.trace.events import Event, Trace
-from chaos.trace.faults import fault_intervals
 from chaos.trace.members import job_of
 from chaos.trace.migrations import is_paused, is_resumed
+from chaos.trace.processes import interruptions, last_seen_ms, runs_at_end
 from chaos.trace.provisional import NOT_ADOPTED, log_position
 
 KEEP = "keep"
@@ -23,13 +26,18 @@ REPLACE = "replace"
 SANDBOXER_ACTIONS = (("start", "adopt"), "exit")
 KERNEL_ACTIONS = (("began",), "emptied")
 """(start actions, end action) as traced by the kernel. `SANDBOXER_ACTIONS` has the same shape."""
+FENCING_MS = 2_000
+"""A sandboxer that resumes after its lease has expired ends its workloads within this time."""
 
 
 class Attempt(Struct, frozen=True):
     """One attempt on one node.
 
-    If its exit is not in the trace, `ended` is None and `end_ms` is the end of the trace. In that case `certain` is
-    False if the node's last events may be missing.
+    Attributes:
+        ended: The event by which it had ended, or None if the trace has none.
+        end_ms: Until when it is known to have run.
+        certain: Whether it ended at `end_ms`, or still ran when the trace was copied. Otherwise it may have run for
+            longer: until `ended`, if there is one.
     """
 
     allocation: str
@@ -68,19 +76,20 @@ def attempts(trace: Trace) -> dict[str, list[Attempt]]:
         KERNEL_ACTIONS if any(event.get("do") == "began" for event in trace.kind("run")) else SANDBOXER_ACTIONS
     )
     open_: dict[tuple[str, str, int], Event] = {}
+    watchers: dict[Event, Event] = {}  # for each start, the start or adoption by the latest sandboxer
     spans: list[tuple[Event, Event | None]] = []
     for event in trace.kind("run"):
         key = (event.n, event.text("allocation"), event.number("epoch"))
         do, by_kernel = event.get("do"), (begins, end) == KERNEL_ACTIONS
         if (do in begins and not is_paused(event)) or is_resumed(event, by_kernel=by_kernel):
-            open_.setdefault(key, event)
+            watchers[open_.setdefault(key, event)] = event
         elif key in open_ and (do == end or (is_paused(event) and (do == "switched") == by_kernel)):
             spans.append((open_.pop(key), event))
     spans += [(started, None) for started in open_.values()]
     policies = _disconnect_policies(trace)
     found: dict[str, list[Attempt]] = {}
     for started, ended in spans:
-        attempt = _attempt(trace, started, ended, policies)
+        attempt = _attempt(trace, started, watchers[started], ended, policies)
         found.setdefault(attempt.allocation, []).append(attempt)
     return {
         name: sorted(allocation_attempts, key=lambda a: (a.start_ms, a.epoch))
@@ -93,13 +102,35 @@ def all_attempts(trace: Trace) -> list[Attempt]:
     return [attempt for history in attempts(trace).values() for attempt in history]
 
 
-def _attempt(trace: Trace, started: Event, ended: Event | None, policies: dict[tuple[str, int], Any]) -> Attempt:
-    for fault in trace.derive(powered_off).get(started.n, ()):
-        if started.hlc < fault.hlc and (ended is None or fault.hlc < ended.hlc):
-            ended = fault
-    last = trace.incarnations[started.n, started.inc].last_hlc
-    certain = ended is not None or not trace.may_be_missing(started.n, last)
-    end_ms = ended.ms if ended is not None else trace.events[-1].ms
+def attempt_end(trace: Trace, watcher: Event, exited: Event | None) -> tuple[Event | None, int, bool]:
+    """Return an attempt's `ended`, `end_ms` and `certain`. `watcher` is an event of its last supervisor."""
+    if exited is not None and not exited.has("found_dead"):
+        return exited, exited.ms - exited.typed("late_ms", int), True
+    # A successor that did not adopt the attempt proves that it was over, even if the exit itself was never traced.
+    sandboxers = trace.derive(_sandboxer_starts).get(watcher.n, ())
+    successor = next((start for start in sandboxers if start.hlc > watcher.hlc and start.inc != watcher.inc), None)
+    if watcher.get("do") in ("began", "switched") or not (exited or sandboxers):  # the simulated kernel has no watchdog
+        last_hlc = trace.incarnations[watcher.n, watcher.inc].last_hlc
+        if not trace.may_be_missing(watcher.n, last_hlc):
+            return None, trace.events[-1].ms, True
+        return None, last_seen_ms(trace, watcher), False
+    ended = exited or successor
+    return ended, last_seen_ms(trace, watcher), ended is None and runs_at_end(trace, watcher)
+
+
+def _sandboxer_starts(trace: Trace) -> dict[str, list[Event]]:
+    """Return the first `process` event of each sandboxer, by node. It follows the sandboxer's adoptions."""
+    firsts: dict[str, dict[str, Event]] = {}
+    for event in trace.kind("process"):
+        if event.get("name") == "sandboxer":
+            firsts.setdefault(event.n, {}).setdefault(event.inc, event)
+    return {node: list(events.values()) for node, events in firsts.items()}
+
+
+def _attempt(
+    trace: Trace, started: Event, watcher: Event, exited: Event | None, policies: dict[tuple[str, int], Any]
+) -> Attempt:
+    ended, end_ms, certain = attempt_end(trace, watcher, exited)
     allocation, epoch = started.text("allocation"), started.number("epoch")
     policy = started.get("on_disconnect", policies.get((allocation, epoch)))
     stops = trace.derive(_job_stops).get(job_of(allocation), ())
@@ -133,16 +164,6 @@ def _disconnect_policies(trace: Trace) -> dict[tuple[str, int], Any]:
     """Return each attempt's `on_disconnect` policy, which kernel events do not carry."""
     events = [event for event in trace.kind("run") if event.has("on_disconnect")]
     return {(event.text("allocation"), event.number("epoch")): event.get("on_disconnect") for event in events}
-
-
-def powered_off(trace: Trace) -> dict[str, list[Event]]:
-    """Return the power-loss faults of each node, in order."""
-    found: dict[str, list[Event]] = {}
-    for interval in trace.derive(fault_intervals):
-        if interval.node_effect.powered_off:
-            for node in interval.nodes:
-                found.setdefault(node, []).append(interval.fault)
-    return found
 
 
 def placed_attempts(trace: Trace) -> list[tuple[Event, Event | None]]:
@@ -193,23 +214,54 @@ def has_moved(older: Attempt, newer: Attempt) -> bool:
     if older.ran_until_job_stop and newer.ran_until_job_stop:
         # The job's stop ended both, in an order that only shows which node heard of it first.
         return newer.is_committed
-    if older.ended is None:
-        return not older.certain  # its node's trace ends early, so it may have ended at any time
-    return newer.ended is None or newer.ended.hlc > older.ended.hlc
+    if not (older.certain and newer.certain):  # go by what is known
+        return newer.end_ms > older.end_ms or (newer.certain and newer.ended is None)
+    return older.ended is not None and (newer.ended is None or newer.ended.hlc > older.ended.hlc)
 
 
-def running_at(history: Iterable[Attempt], at: Event) -> list[Attempt]:
-    """Return the attempts that are known to have been running just after an event, sorted by node."""
-    begun = (attempt for attempt in history if attempt.started.hlc <= at.hlc)
-    running = (attempt for attempt in begun if (attempt.ended.hlc > at.hlc if attempt.ended else attempt.certain))
+def running_at(history: Iterable[Attempt], at: Event) -> list[Attempt] | None:
+    """Return the attempts that were running just after an event, sorted by node, or None if that is not known."""
+    running = []
+    for attempt in history:
+        if attempt.started.hlc <= at.hlc and (attempt.ended is None or attempt.ended.hlc > at.hlc):
+            if not attempt.certain and attempt.end_ms <= at.ms:
+                return None
+            running.append(attempt)
     return sorted(running, key=lambda attempt: attempt.node)
 
 
 def overlap_ms(older: Attempt, newer: Attempt) -> int:
-    """Return how long both attempts ran at once."""
+    """Return for how long both attempts are known to have existed at once."""
     return max(0, min(older.end_ms, newer.end_ms) - newer.start_ms)
 
 
+def may_have_overlapped(older: Attempt, newer: Attempt) -> bool:
+    """Return whether the trace neither shows nor rules out that the older attempt ran when the newer one started."""
+    is_ruled_out = older.certain or (older.ended is not None and older.ended.ms <= newer.start_ms)
+    return not is_ruled_out and older.end_ms <= newer.start_ms
+
+
+def overlapped_while_frozen(trace: Trace, older: Attempt, newer: Attempt) -> bool:
+    """Return whether two attempts overlapped only because the older one's sandboxer was frozen, and could not fence it.
+
+    The freeze must have begun before the newer attempt, and the sandboxer may run for only `FENCING_MS` afterwards.
+    """
+    end_ms = newer.start_ms + overlap_ms(older, newer)
+    freezes = [
+        freeze
+        for freeze in trace.derive(interruptions)
+        if (freeze.kind, freeze.process, freeze.node) == ("freeze", "sandboxer", older.node)
+    ]
+    thaw_ms = max((freeze.until_ms for freeze in freezes if freeze.earliest_ms <= newer.start_ms), default=0)
+    later_ms = sum(min(f.until_ms, end_ms) - f.since_ms for f in freezes if thaw_ms <= f.since_ms < end_ms)
+    return thaw_ms > 0 and end_ms - thaw_ms - later_ms <= FENCING_MS
+
+
 def gap_ms(older: Attempt, newer: Attempt) -> int | None:
-    """Return the time from the older attempt's end to the newer one's start: negative on overlap, None if unknown."""
-    return None if older.ended is None else newer.start_ms - older.end_ms
+    """Return the least time from the older attempt's end to the newer one's start.
+
+    It is negative if they overlapped, and None if that is unknown.
+    """
+    if older.ended is None or may_have_overlapped(older, newer):
+        return None
+    return newer.start_ms - (older.end_ms if older.certain or overlap_ms(older, newer) else older.ended.ms)

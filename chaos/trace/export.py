@@ -17,7 +17,8 @@ from typing import Any, Final, TextIO
 import msgspec
 
 from chaos.trace.events import Event, Incarnation, Trace
-from chaos.trace.faults import fault_intervals
+from chaos.trace.faults import injected_faults
+from chaos.trace.observed import observed_faults
 from chaos.trace.outages import outages
 from chaos.trace.writes import writes
 
@@ -146,8 +147,10 @@ def _roles(trace: Trace) -> Iterator[tuple[Event, Event]]:
 
 def _spans(trace: Trace) -> Iterator[tuple[str, str, Event, Event | None]]:
     """Yield (category, name, first event, last event) for the periods that may overlap."""
-    for fault in trace.derive(fault_intervals):
+    for fault in trace.derive(injected_faults):
         yield "fault", f"{fault.kind} {fault.fault.text('target')}", fault.fault, fault.heal
+    for observed in trace.derive(observed_faults):
+        yield "fault", observed.label, observed.interval.fault, observed.interval.heal
     for outage in trace.derive(outages):
         yield "outage", "outage", outage.began, outage.ended
     for write in trace.derive(writes):

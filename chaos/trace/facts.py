@@ -9,6 +9,8 @@ from typing import Literal
 
 from msgspec import Struct
 
+VoteOutcome = Literal["paused", "unreceived", "unknown", "late", "unanswered", "lost", "rejected", "granted"]
+
 
 class Elected(Struct, frozen=True):
     """A replica became the leader of a term."""
@@ -36,12 +38,12 @@ class RingChanged(Struct, frozen=True):
 
 
 class Obstructed(Struct, frozen=True):
-    """A replica lost its shard in an epoch because it was down or paused, or could not reach or hear the leader."""
+    """A replica lost its shard in an epoch because it did not run, or could not reach or hear the leader."""
 
     epoch: int
     leader: str
     replica: str
-    how: Literal["down", "paused", "reach", "hear"]
+    how: Literal["down", "silent", "paused", "frozen", "disconnected", "reach", "hear"]
 
 
 class Judged(Struct, frozen=True):
@@ -92,6 +94,7 @@ class Replaced(Struct, frozen=True):
     Attributes:
         has_moved: The new copy outlasted the old one or, if their job's stop ended both, was committed.
         overlap_ms: For how long both ran.
+        is_bound: The end of one copy is not known, so they may have overlapped for longer.
     """
 
     at_s: float
@@ -100,6 +103,61 @@ class Replaced(Struct, frozen=True):
     target: str
     has_moved: bool
     overlap_ms: int
+    is_bound: bool = False
+
+
+class Placed(Struct, frozen=True):
+    """These attempts, each as (allocation, epoch), were placed in the period."""
+
+    since_s: float
+    until_s: float
+    attempts: tuple[tuple[str, int], ...]
+
+
+class Ended(Struct, frozen=True):
+    """A process of each of these attempts, given as (allocation, epoch), ended in the period."""
+
+    since_s: float
+    until_s: float
+    attempts: tuple[tuple[str, int], ...]
+
+
+class Votes(Struct, frozen=True):
+    """`share` of a candidate's requests to a voter in the period had this outcome, and it got `granted` grants."""
+
+    since_s: float
+    until_s: float
+    candidate: str
+    voter: str
+    outcome: VoteOutcome
+    share: str
+    granted: int
+
+
+class Cut(Struct, frozen=True):
+    """Exactly these links between replicas were cut, for exactly this period."""
+
+    since_s: float
+    until_s: float
+    links: tuple[tuple[str, str], ...]
+
+
+class Halted(Struct, frozen=True):
+    """A process still ran at `earliest_s`, but not at any time in the period."""
+
+    earliest_s: float
+    since_s: float
+    until_s: float
+    node: str
+    process: str
+
+
+class Unanswered(Struct, frozen=True):
+    """A replica or an agent got no response from the cluster in the period."""
+
+    since_s: float
+    until_s: float
+    node: str
 
 
 class NoAcknowledgement(Struct, frozen=True):
@@ -125,6 +183,12 @@ Fact = (
     | Disconnected
     | RanOn
     | Replaced
+    | Placed
+    | Ended
+    | Votes
+    | Cut
+    | Halted
+    | Unanswered
     | NoAcknowledgement
     | Acknowledged
 )

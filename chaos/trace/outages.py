@@ -156,7 +156,7 @@ def _in_gap(
 
 def _waits(trace: Trace, write: Write, limit: Event, replicas: Collection[str]) -> Iterator[_Wait]:
     """Yield the parts of an attempt before `limit`, except while it was cut off and one of `replicas` was not."""
-    ended = min(write.ended or limit, limit, key=_hlc)
+    ended = min(write.ended or _restart_after(trace, write.sent) or limit, limit, key=_hlc)
     began: Event | None = None
     for service in _services_between(trace, write.sent, ended):
         counts = not write.replica or write.replica in service.replicas or service.replicas.isdisjoint(replicas)
@@ -167,6 +167,12 @@ def _waits(trace: Trace, write: Write, limit: Event, replicas: Collection[str]) 
             began = None
     if began is not None:
         yield _Wait(began, ended, write)
+
+
+def _restart_after(trace: Trace, sent: Event) -> Event | None:
+    """Return the next start of the replica that traced an attempt. No client still waits for its predecessor then."""
+    starts = (event for event in trace.kind("process") if event.n == sent.n and event.get("do") == "start")
+    return next((start for start in starts if start.hlc > sent.hlc), None)
 
 
 def _is_bad(trace: Trace, wait: _Wait) -> bool:

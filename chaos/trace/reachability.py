@@ -18,11 +18,18 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from chaos.trace.events import Event, Trace
-from chaos.trace.faults import HEALTHY, FaultInterval, fault_intervals, observed_end
+from chaos.trace.faults import HEALTHY, FaultInterval, known_faults, observed_end
+from chaos.trace.processes import starvations
 from chaos.trace.raft_state import configuration_of
 from cluster.faults.effects import LinkEffect, Pair
 
 Group = tuple[str, ...]
+Condition = Literal["", "down", "silent", "paused", "frozen", "disconnected"]
+
+NOTICE_MS = 2_500
+"""The most time between a fault and the last response before it, as far as the trace shows both."""
+FAILOVER_MS = 8_000
+"""After a fault begins or ends, a process may need this long to reach the cluster again."""
 
 
 class Shape(Struct, frozen=True):
@@ -53,9 +60,10 @@ class Phase(Struct, frozen=True):
         voters: The voting replicas.
         links: The impaired links, by `FaultInterval.link_state`. All others are healthy.
         down: Nodes that were killed and not yet restarted.
-        paused: Nodes that were paused.
-        faults: All active faults, including disk and clock faults, but not those whose injection failed.
+        paused: Nodes that were paused or frozen.
+        faults: All active faults, including observed ones, but not those whose injection failed.
         routes: The relays from one replica to another. All other pairs use their direct link.
+        disconnected: Nodes that ran, but got no response from the cluster for a reason that the trace does not have.
     """
 
     since_ms: int
@@ -67,6 +75,7 @@ class Phase(Struct, frozen=True):
     paused: Group
     faults: tuple[FaultInterval, ...]
     routes: dict[Pair, Group] = {}
+    disconnected: Group = ()
 
     def link(self, source: str, target: str) -> LinkEffect:
         """Return the state of the traffic from `source` to `target`."""
@@ -86,14 +95,26 @@ class Phase(Struct, frozen=True):
         """Return whether the node is neither down nor paused."""
         return node not in self.down and node not in self.paused
 
+    def condition(self, node: str) -> Condition:
+        """Return what keeps a node from taking part in the cluster, whatever the state of its links, or ""."""
+        if node in self.down:
+            stops = (fault.observed for fault in self.faults if fault.node_effect.is_down and fault.touches(node))
+            return "silent" if all(stop and stop.is_silence for stop in stops) else "down"
+        if node in self.paused:
+            is_injected = any(fault.suspends and fault.touches(node) and not fault.observed for fault in self.faults)
+            return "paused" if is_injected else "frozen"
+        return "disconnected" if node in self.disconnected else ""
+
     def connected(self, one: str, other: str) -> bool:
         """Return whether both nodes are running and can make a round trip on their current routes."""
+        if one != other and (one in self.disconnected or other in self.disconnected):
+            return False
         return all(self.is_running(a) and not self.link(a, b).cut for a, b in self.round_trip(one, other))
 
     def delivers(self, source: str, target: str) -> bool:
         """Return whether messages from `source` arrive at `target`, whatever happens to the responses."""
         route = (source, *self.routes.get((source, target), ()), target)
-        return all(map(self.is_running, route)) and not any(self.link(a, b).cut for a, b in pairwise(route))
+        return not any(map(self.condition, route)) and not any(self.link(a, b).cut for a, b in pairwise(route))
 
     def delivers_to_majority(self, node: str) -> bool:
         """Return whether the node's messages arrive at a majority of the voters, counting itself."""
@@ -115,9 +136,55 @@ class Phase(Struct, frozen=True):
 
 def reachability(trace: Trace) -> tuple[Phase, ...]:
     """Return consecutive phases that cover the whole trace. Call it as ``trace.derive(reachability)`` to cache it."""
+    return _phases(trace, trace.derive(independent_faults))
+
+
+def independent_faults(trace: Trace) -> tuple[FaultInterval, ...]:
+    """Return the `known_faults` without those that only follow from other faults, or from a starved CPU."""
+    known = [
+        fault
+        for fault in trace.derive(known_faults)
+        if not any(fault.observed and starved.explains(fault.observed) for starved in trace.derive(starvations))
+    ]
+    faults = [fault for fault in known if not fault.is_disconnection]
+    formed_ms = next((event.ms for event in trace.kind("role") if event.get("role") == "leader"), 0)
+    for process in ("replica", "agent"):  # in this order, because an agent loses contact when its replica does
+        own = [
+            fault for fault in known if fault.is_disconnection and fault.observed and fault.observed.process == process
+        ]
+        phases = _phases(trace, faults) if own else ()
+        faults += [fault for fault in own if any(_is_unexplained(fault, phase, formed_ms) for phase in phases)]
+    return tuple(sorted(faults, key=lambda fault: fault.fault.hlc))
+
+
+def _is_unexplained(disconnection: FaultInterval, phase: Phase, formed_ms: int) -> bool:
+    """Return whether a process stayed disconnected in a phase in which it should have reached the cluster.
+
+    `formed_ms` is the time of the first election. The processes of a new cluster start one by one, and wait for it.
+    """
+    assert disconnection.observed is not None
+    node, since_ms, until_ms = disconnection.nodes[0], disconnection.observed.since_ms, disconnection.observed.until_ms
+    if since_ms < phase.since_ms + NOTICE_MS:  # the change that began the phase may have caused it
+        since_ms = phase.since_ms + FAILOVER_MS
+    if since_ms < formed_ms:
+        since_ms = formed_ms + FAILOVER_MS
+    if min(until_ms, phase.until_ms) - since_ms < NOTICE_MS:
+        return False
+    has_leader = any(phase.connected(node, voter) and phase.reaches_majority(voter) for voter in phase.voters)
+    return has_leader and not any(map(_is_gray, phase.faults))
+
+
+def _is_gray(fault: FaultInterval) -> bool:
+    """Return whether a fault can hold up responses in a way that `Phase.connected` does not show."""
+    if fault.on_links:
+        return bool(fault.links) and not fault.link_state.cut
+    return not (fault.observed or fault.absence)
+
+
+def _phases(trace: Trace, faults: Sequence[FaultInterval]) -> tuple[Phase, ...]:
     if not trace.events:
         return ()
-    intervals = {interval.fault: interval for interval in trace.derive(fault_intervals) if not interval.is_incomplete}
+    intervals = {interval.fault: interval for interval in faults if not interval.is_incomplete}
     heals: dict[Event, list[Event]] = {}
     for interval in intervals.values():
         if (end := observed_end(trace, interval)) is not None:
@@ -170,7 +237,9 @@ def _phase(began: Event, end_ms: int, voters: Group, faults: tuple[FaultInterval
             links[pair] = links.get(pair, HEALTHY).combined(fault.link_state)
     down = {node for fault in faults if fault.node_effect.is_down for node in fault.nodes}
     paused = {node for fault in faults if fault.suspends for node in fault.nodes}
-    return Phase(began.ms, end_ms, began, voters, links, tuple(sorted(down)), tuple(sorted(paused)), faults)
+    disconnected = {node for fault in faults if fault.is_disconnection for node in fault.nodes}
+    phase = Phase(began.ms, end_ms, began, voters, links, tuple(sorted(down)), tuple(sorted(paused)), faults)
+    return replace(phase, disconnected=tuple(sorted(disconnected)))
 
 
 def phases_between(trace: Trace, since_ms: int, until_ms: int) -> Sequence[Phase]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import heapq
+import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, BinaryIO
@@ -17,6 +18,7 @@ import msgspec
 from chaos.errors import TraceUnreadable
 from chaos.trace.events import Event, Incarnation, Trace
 from chaos.trace.faults import fault_intervals
+from chaos.trace.processes import TAIL_MS
 from cluster.trace_codes import TRACE_VERSION
 
 CAPTURE_FILE = "traffic.pcapng"
@@ -25,8 +27,6 @@ LINE_BYTES_MAX = 1 << 20
 EVENTS_MAX = 10_000_000
 TOTAL_BYTES_MAX = 8 << 30
 CHUNK_BYTES = 16 << 10
-TAIL_MS = 2_000
-"""The trace files of a running cluster end within this time of each other."""
 PAST_FIELD = "past"
 """The key of `Event.is_past` in a trace file."""
 
@@ -167,24 +167,27 @@ def unexplained_truncations(trace: Trace) -> list[str]:
 
 
 class TraceTail:
-    """Read the events of one kind that are appended to the files in a directory after this object is created."""
+    """Read the events of some kinds that are appended to the files in a directory after this object is created.
 
-    def __init__(self, directory: Path, kind: str) -> None:
+    It also reads those in the last `lookback_bytes` that each file has by then.
+    """
+
+    def __init__(self, directory: Path, *kinds: str, lookback_bytes: int = 0) -> None:
         self._directory = directory
-        self._kind = kind
+        self._kinds = kinds
         self._offsets: dict[Path, int] = {}
         for file in directory.glob("*.jsonl"):
             with contextlib.suppress(FileNotFoundError):  # rotated away
-                self._offsets[file] = file.stat().st_size
+                self._offsets[file] = max(0, file.stat().st_size - lookback_bytes)
 
     def read(self) -> list[Event]:
         """Return the events since the last call, in order."""
-        events, marker = [], f'"{self._kind}"'.encode()
+        events, marker = [], re.compile("|".join(f'"{kind}"' for kind in self._kinds).encode())
         for file in self._directory.glob("*.jsonl"):
             for line in self._new_lines(file):
                 # Most lines are not worth decoding. The first one may be the rest of a line that began earlier.
                 with contextlib.suppress(TraceUnreadable):
-                    if marker in line and (event := _event(line, file, 0)).k == self._kind:
+                    if marker.search(line) and (event := _event(line, file, 0)).k in self._kinds:
                         events.append(event)
         return sorted(events, key=lambda event: event.hlc)
 

@@ -7,11 +7,15 @@ from datetime import UTC, datetime
 from typing import Literal, TypeVar
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from chaos.trace.events import Event
 from chaos.trace.facts import Fact
 
 REFS_MAX = 40
+REPEATS_MIN = 3
+REPEAT_GAP_MS = 60_000
+"""Something that happens `REPEATS_MIN` times, with no longer break than this, is told once and with a count."""
 
 T = TypeVar("T")
 Tone = Literal["", "good", "bad"]
@@ -26,6 +30,7 @@ class Sentence(Struct, frozen=True):
         is_background: It is about Skerry, in a run that tests another system.
         offset_s: Its time on the run's clock, if it belongs to the chronological part of the story.
         tone: `bad` if it states a violation, and `good` if it states that a guarantee held.
+        until_offset_s: The time of its last event, if its events are spread over a period.
     """
 
     text: str
@@ -34,6 +39,7 @@ class Sentence(Struct, frozen=True):
     is_background: bool = False
     offset_s: float | None = None
     tone: Tone = ""
+    until_offset_s: float | None = None
 
     @property
     def line(self) -> str:
@@ -48,6 +54,7 @@ class TimedSentence(Struct, frozen=True):
         topic: Equal in sentences that tell the same thing happening again. "" if it must be told every time.
         lasted_ms: How long that thing lasted, if the sentence says so.
         facts: What the sentence states, as far as the simulator can check it.
+        until_ms: The time of its last event, or 0 if it is about one moment.
     """
 
     hlc: int
@@ -56,6 +63,13 @@ class TimedSentence(Struct, frozen=True):
     topic: str = ""
     lasted_ms: int = 0
     facts: tuple[Fact, ...] = ()
+    until_ms: int = 0
+
+    @property
+    def period_s(self) -> tuple[float, float]:
+        """The Unix times of its first and last events."""
+        since_ms = self.hlc >> 16  # the low 16 bits of a hybrid clock are its counter
+        return since_ms / 1000, max(since_ms, self.until_ms) / 1000
 
 
 def sentence_at(
@@ -74,6 +88,25 @@ def sentence_at(
         if len(refs) < REFS_MAX:
             refs.setdefault(event.ref)
     return TimedSentence(at.hlc, rank, Sentence(text, tuple(refs)), topic, lasted_ms, tuple(facts))
+
+
+def sentence_during(
+    events: Sequence[Event], text: str, *, rank: int = 0, topic: str = "", facts: Iterable[Fact] = ()
+) -> TimedSentence:
+    """Build a sentence about many events. It is placed at the first one, and states their time range."""
+    first = min(events, key=lambda event: event.hlc)
+    sentence = sentence_at(first, text, events, rank=rank, topic=topic, facts=facts)
+    return replace(sentence, until_ms=max(event.ms for event in events))
+
+
+def series(items: Iterable[T], period: Callable[[T], tuple[int, int]], gap_ms: int) -> list[list[T]]:
+    """Sort items by their (start, end), and split them wherever nothing happened for longer than `gap_ms`."""
+    groups: list[list[T]] = []
+    for item in sorted(items, key=period):
+        if not groups or period(item)[0] - period(groups[-1][-1])[1] > gap_ms:
+            groups.append([])
+        groups[-1].append(item)
+    return groups
 
 
 def bursts(items: Iterable[T], time: Callable[[T], int], length: int) -> list[list[T]]:

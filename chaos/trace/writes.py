@@ -81,6 +81,26 @@ def writes(trace: Trace) -> list[Write]:
     return found
 
 
+def lost_first_attempts(trace: Trace) -> dict[tuple[str, str], tuple[Event, float]]:
+    """Find the applied writes that may first have gone to a replica whose last events are lost, as after a kill.
+
+    Returns:
+        For each (job, request ID), its `job` event and a Unix time by which it had been sent. A traced `invoke` may be
+        only a retry. Writes that their client traced are left out.
+    """
+    by_clients = {event.text("id") for event in trace.kind("op") if not _by_api(event)}
+    firsts: dict[tuple[str, str], Event] = {}
+    for event in trace.kind("job"):
+        if event.has("timestamp_us") and event.text("request_id") and event.text("request_id") not in by_clients:
+            firsts.setdefault((event.text("job"), event.text("request_id")), event)
+    found = {}
+    for request, applied in firsts.items():
+        proposed_s = min(applied.t, applied.number("timestamp_us") / 1e6)
+        if any(trace.may_be_missing(voter, round(1000 * proposed_s) << 16) for voter in trace.voters):
+            found[request] = applied, proposed_s
+    return found
+
+
 def _by_api(event: Event) -> bool:
     return event.text("client").startswith("api-")
 

@@ -8,18 +8,20 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial, reduce
-from itertools import groupby, zip_longest
+from itertools import groupby, takewhile, zip_longest
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from chaos.faults.descriptions import described_faults
 from chaos.trace.events import Event, Trace
-from chaos.trace.faults import FaultInterval, fault_intervals
+from chaos.trace.faults import FOREVER, FaultInterval, known_faults
+from chaos.trace.observed import BRIEF_MS, observed_faults
+from chaos.trace.processes import SILENCE_MS
 from chaos.trace.reachability import Phase, by_failed_direction, failed_direction, phase_at, phases_between
 from chaos.trace.sentence import duration, join_names, join_some
-from chaos.verdict.stalls import recorded_stall
-from cluster.faults.effects import LinkEffect, NodeEffect
+from chaos.verdict.stalls import recorded_stall, starved_replica
+from cluster.faults.effects import LinkEffect
 from cluster.trace_codes import NoteCode, RoleCause
 
 DETECTION_TIMEOUTS = 3
@@ -122,10 +124,10 @@ def _loss(trace: Trace, led: Event, successor: Event | None) -> LeaderLoss | Non
     later_roles = [event for event in trace.kind("role") if event.hlc > led.hlc]
     own_roles = (event for event in later_roles if (event.n, event.inc) == (led.n, led.inc))
     step_down = next((event for event in own_roles if event.get("role") != "leader"), None)
-    applied = (interval for interval in trace.derive(fault_intervals) if not interval.is_incomplete)
+    applied = (interval for interval in trace.derive(known_faults) if not interval.is_incomplete)
     later_faults = (interval for interval in applied if interval.fault.hlc > led.hlc)
-    kills = (interval.fault for interval in later_faults if interval.node_effect.is_down and interval.touches(led.n))
-    kill = next(kills, None)
+    stop = next((fault for fault in later_faults if fault.node_effect.is_down and fault.touches(led.n)), None)
+    kill = stop.fault if stop else None
     candidacy = None if successor is None else _candidacy(successor, later_roles)
 
     # A killed leader records no step-down, and a paused one records it late. So the earliest sign counts.
@@ -135,12 +137,24 @@ def _loss(trace: Trace, led: Event, successor: Event | None) -> LeaderLoss | Non
     ended = min(ends, key=lambda event: event.hlc)
     if candidacy is not None and _is_transfer(led, candidacy):
         return LeaderLoss(led, ended, successor, _transfer(trace, led, candidacy))
-    if ended is kill:
-        return LeaderLoss(led, ended, successor, Cause(f"the leader {led.n} {_death(ended)}", (ended,)))
+    if stop is not None and ended is kill:
+        return LeaderLoss(led, ended, successor, _death(stop))
     cause = _cause(trace, led, ended, successor)
+    if cause is None and stop is not None and stop.since_s <= ended.t:
+        cause = _death(stop)  # an observed stop is certain only a moment after the leader's last event
+    cause = cause or leader_impairment(led.n, _once_stops_are_certain(trace, ended))
     if cause is None and successor is None and _cluster_stopped(trace, ended):
         return None
     return LeaderLoss(led, ended, successor, cause)
+
+
+def _once_stops_are_certain(trace: Trace, at: Event) -> list[Phase]:
+    """Return the next phases that differ only in processes that had given their last sign of life before an event."""
+
+    def had_begun(phase: Phase) -> bool:
+        return all(fault.since_s <= at.t for fault in phase.faults)
+
+    return list(takewhile(had_begun, phases_between(trace, at.ms, at.ms + SILENCE_MS)))
 
 
 def _candidacy(elected: Event, roles: list[Event]) -> Event:
@@ -161,11 +175,14 @@ def _cluster_stopped(trace: Trace, at: Event) -> bool:
     return 2 * running <= len(voters)
 
 
-def _death(kill: Event) -> str:
-    effect = kill.typed("node_effect", NodeEffect)
-    if effect.powered_off:
-        return "lost power"
-    return "was killed" if effect.killed else "was shut down"
+def _death(stop: FaultInterval) -> Cause:
+    if stop.observed:
+        verb = "stopped running"
+    elif stop.node_effect.powered_off:
+        verb = "lost power"
+    else:
+        verb = "was killed" if stop.node_effect.killed else "was shut down"
+    return Cause(f"the leader {stop.nodes[0]} {verb}", (stop.fault,))
 
 
 def _transfer(trace: Trace, led: Event, candidacy: Event) -> Cause:
@@ -187,7 +204,7 @@ def _cause(trace: Trace, led: Event, ended: Event, successor: Event | None) -> C
 
     Only the last few election timeouts are searched, newest phase first. The most direct evidence is tried first.
     """
-    leader, info = led.n, trace.incarnations[led.n, led.inc]
+    leader = led.n
     if ended.n == leader and ended.get("cause") == RoleCause.DISK_HUNG:
         return Cause(f"a disk write of the leader {leader} took longer than its election timeout", (ended,))
     timeout_ms = election_timeout_ms(trace, ended.n, ended)
@@ -205,9 +222,6 @@ def _cause(trace: Trace, led: Event, ended: Event, successor: Event | None) -> C
     if lossy and ended.get("cause") == RoleCause.CHECK_QUORUM:
         text = f"the leader {leader} heard from no majority in time, because its links lost or held back traffic"
         return Cause(text, (ended, *_faults_on(lossy, leader)))
-    # A trace that stops proves an exit only if it lost no events, or if the next process had already started.
-    if info.last_hlc < ended.hlc and info.next_hlc is not None and (info.lossless or info.next_hlc < ended.hlc):
-        return Cause(f"the process of the leader {leader} exited", (ended,))
     if successor is not None and (cut := next((p for p in phases if p.link(leader, successor.n).cut), None)):
         return Cause(f"{successor.n} could not hear the leader {leader}", _faults_on(cut, leader))
     return None
@@ -216,9 +230,8 @@ def _cause(trace: Trace, led: Event, ended: Event, successor: Event | None) -> C
 def leader_impairment(leader: str, phases: Sequence[Phase]) -> Cause | None:
     """Return what made it impossible for a leader to commit during these phases, if anything did."""
     for phase in phases:
-        if not phase.is_running(leader):
-            state = "down" if leader in phase.down else "paused"
-            return Cause(f"the leader {leader} was {state}", _faults_on(phase, leader))
+        if condition := phase.condition(leader):
+            return Cause(f"the leader {leader} was {condition}", _faults_on(phase, leader))
         if leader in phase.voters and not phase.reaches_majority(leader):
             lost = [voter for voter in phase.voters if not phase.connected(leader, voter)]
             groups = by_failed_direction(lost, partial(failed_direction, phase, leader))
@@ -297,15 +310,32 @@ def _faults_on(phase: Phase, *nodes: str) -> tuple[Event, ...]:
 def stall_before(trace: Trace, loss: LeaderLoss) -> str:
     """Describe the machine's stall in the two election timeouts before a loss of leadership, or return ""."""
     timeout_ms = election_timeout_ms(trace, loss.ended.n, loss.ended)
-    return recorded_stall(trace, loss.ended.ms - 2 * timeout_ms, loss.ended.ms)
+    period_ms = loss.ended.ms - 2 * timeout_ms, loss.ended.ms
+    return recorded_stall(trace, *period_ms) or starved_replica(trace, *period_ms)
+
+
+def is_observed(trace: Trace, cause: Cause) -> bool:
+    """Return whether a cause rests on a fault that nobody injected."""
+    return any(fault.observed and fault.fault in cause.events for fault in trace.derive(known_faults))
+
+
+def _lasting_faults(trace: Trace) -> list[tuple[str, int, float]]:
+    """Return the name, start and end in milliseconds of each fault, except brief observed ones."""
+    found = [
+        (fault.name, fault.began.ms, fault.healed.ms if fault.healed else FOREVER)
+        for fault in trace.derive(described_faults)
+    ]
+    observed = (fault for fault in trace.derive(observed_faults) if fault.lasted_ms >= BRIEF_MS)
+    return found + [(fault.name, fault.interruption.earliest_ms, 1000 * fault.interval.until_s) for fault in observed]
+
+
+def faults_begun(trace: Trace, at_ms: int) -> int:
+    """Count the faults that had begun by a time. What follows a new fault is news, even if it happened before too."""
+    return sum(since_ms <= at_ms for _, since_ms, _ in trace.derive(_lasting_faults))
 
 
 def unknown_cause(trace: Trace, since_ms: int, until_ms: int) -> str:
     """Say that the trace shows no cause, and name the faults of the period without blaming them."""
-    active = [
-        fault.name
-        for fault in trace.derive(described_faults)
-        if fault.began.ms <= until_ms and (fault.healed is None or fault.healed.ms >= since_ms)
-    ]
+    active = [name for name, start, end in trace.derive(_lasting_faults) if start <= until_ms and since_ms <= end]
     names = join_some(list(dict.fromkeys(active)), 4, ", ")
-    return f"The trace does not prove a cause ({f'active: {names}' if active else 'no fault was active'})."
+    return f"The trace does not prove a cause ({f'active: {names}' if names else 'it has no fault at that time'})."

@@ -11,6 +11,8 @@ import contextlib
 from chaos.backends.protocols import LiveBackend
 from chaos.errors import ProxyUnreachable
 from chaos.trace.events import Event, Trace
+from chaos.trace.faults import injected_faults
+from chaos.trace.observed import observed_faults
 from chaos.trace.writes import load_note
 from cluster.faults.effects import EVERY_NAMESPACE
 from cluster.trace_codes import NoteCode
@@ -43,6 +45,24 @@ def foreign_fault(trace: Trace, run: str) -> str:
             # The setup counts too, because the clients write before the run's clock starts.
             when = f"at {event.t - load.t:.1f} s" if load and event.t >= load.t else "during its setup"
             return f"another client's fault ({fault}) affected the system {when}"
+    return ""
+
+
+def observed_fault(trace: Trace, run: str) -> str:
+    """Describe the first fault during the run that no client injected, such as ``docker kill``, or return ""."""
+    began = load_note(trace, run, NoteCode.WATCH_BEGAN)
+    ended = load_note(trace, run, NoteCode.WATCH_ENDED)
+    if began is None or ended is None:
+        return ""
+    injected = trace.derive(injected_faults)
+    for fault in trace.derive(observed_faults):
+        interval = fault.interval
+        # A process that is slow to reconnect after an injected fault must not excuse itself.
+        is_aftermath = interval.is_disconnection and any(
+            other.overlaps(interval.since_s, interval.until_s) for other in injected
+        )
+        if not (fault.is_brief or is_aftermath) and interval.overlaps(began.t, ended.t):
+            return f"the scenario did not ask for this: {fault.text}"
     return ""
 
 

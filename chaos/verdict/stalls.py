@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import ClassVar, Final, Literal, TypeVar
 
 from chaos.trace.events import Trace
+from chaos.trace.processes import STARVED_SHARE
 from chaos.trace.writes import load_note
 from chaos.verdict.claims import Claim
 from cluster.trace_codes import NoteCode
@@ -172,6 +173,25 @@ def recorded_stall(trace: Trace, since_ms: int, until_ms: int) -> str:
     stall_s = max((meter.between(since_s, until_s) for meter in trace.derive(_recorded_meters)), default=0)
     is_notable = stall_s >= max(SAMPLE_S, NOTABLE_SHARE * (until_s - since_s))
     return describe_stall(stall_s, until_s - since_s) if is_notable else ""
+
+
+def _replica_meters(trace: Trace) -> dict[str, StallMeter]:
+    """Return how long each replica waited for a CPU, on the trace's clock."""
+    meters: dict[str, StallMeter] = {}
+    for event in trace.kind("process"):
+        if event.get("name") == "replica" and event.get("do") in ("start", "alive"):
+            meters.setdefault(event.n, StallMeter()).record(event.ms / 1000, event.typed("cpu_wait_ms", int) / 1000)
+    return meters
+
+
+def starved_replica(trace: Trace, since_ms: int, until_ms: int) -> str:
+    """Describe the replica that waited longest for a CPU in a period, or return "" if none was starved."""
+    since_s, until_s = since_ms / 1000, until_ms / 1000
+    waits_s = {name: meter.between(since_s, until_s) for name, meter in trace.derive(_replica_meters).items()}
+    name = max(waits_s, key=waits_s.__getitem__, default="")
+    if not name or waits_s[name] < max(SAMPLE_S, STARVED_SHARE * (until_s - since_s)):
+        return ""
+    return f"{name} was starved of CPU, and waited for one for about {waits_s[name]:.2f} s of {until_s - since_s:.2f} s"
 
 
 def meanwhile(stall: str) -> str:

@@ -6,9 +6,10 @@ one.
 
 from __future__ import annotations
 
+import asyncio
 import ssl
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -27,6 +28,7 @@ from cluster.runtime.threads import SystemThreads, Threads
 from cluster.runtime.version import build_version
 from cluster.telemetry.metrics import Durations
 from cluster.telemetry.trace import Tracer, file_tracer, new_incarnation
+from cluster.telemetry.watchdog import Watchdog
 
 
 class Host(Protocol):
@@ -87,6 +89,10 @@ class Host(Protocol):
         """
         ...
 
+    def watchdog(self, name: str, tracer: Tracer, silent_ms: Callable[[], int] = int) -> Watchdog:
+        """Create the watchdog of this process. It needs a running event loop. See `Watchdog` for the arguments."""
+        ...
+
     def startup_complete(self) -> None:
         """Signal that startup is complete and all long-lived objects exist."""
         ...
@@ -144,6 +150,11 @@ class SystemHost:
             heartbeat_sample=heartbeat_sample,
             meta={**meta, "revision": self.version},
         )
+
+    def watchdog(self, name: str, tracer: Tracer, silent_ms: Callable[[], int] = int) -> Watchdog:
+        """Create a watchdog on the running event loop. Without a trace, it sets no timer."""
+        call_later = asyncio.get_running_loop().call_later if tracer.enabled else None
+        return Watchdog(name, tracer.emit, silent_ms=silent_ms, call_later=call_later)
 
     def startup_complete(self) -> None:
         """Start to schedule garbage collections, and notify the supervisor. Needs a running event loop."""

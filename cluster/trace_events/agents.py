@@ -53,6 +53,10 @@ class Run(Declaration, frozen=True, tag="run"):
     reason: str = ""
     """Why the attempt is being stopped."""
     exit: dict[str, Any] = {}
+    found_dead: bool = False
+    """A new sandboxer found that the process had exited. The time of this `exit` is only an upper bound."""
+    late_ms: int = 0
+    """How long before this `exit` an adopted process ended. Its new parent may be slow to give up the exit status."""
     awaits_restart: bool = False
     """The attempt goes on after this `exit`, until its next `start` or a `finish`."""
     restarts: int = 0

@@ -70,14 +70,23 @@ class Heal(_Fault, frozen=True, tag="heal"):
     """The fault's action found too little data on the disk, and did nothing."""
 
 
-class ClockFault(_Fault, frozen=True, tag="clock-fault"):
-    """A supervisor began a clock fault. The trace of a remote cluster may lack the injector's `fault` event."""
+class AppliedFault(_Fault, frozen=True, tag="applied-fault"):
+    """A supervisor or the proxy began a fault. A remote cluster's trace may lack the injector's event."""
 
-    node_effect: NodeEffect
+    node_effect: NodeEffect = NodeEffect()
+    link_effect: LinkEffect = LinkEffect()
+    links: list[tuple[str, str]] = []
 
 
-class ClockHeal(_Fault, frozen=True, tag="clock-heal"):
-    """The `clock-fault` with the same `id` ended."""
+class AppliedHeal(_Fault, frozen=True, tag="applied-heal"):
+    """The `applied-fault` with the same `id` ended."""
+
+
+class FaultsReset(Declaration, frozen=True, tag="faults-reset"):
+    """A supervisor or the proxy started. Faults are kept in memory, so those of its predecessor have ended."""
+
+    targets: list[str] = []
+    """The supervisor's processes. The proxy has none, and resets the faults on control links."""
 
 
 class Admin(Declaration, frozen=True, tag="admin"):

@@ -36,6 +36,21 @@ class Meta(Declaration, frozen=True, tag="meta"):
     """The number of events that follow, if known."""
 
 
+class Process(Declaration, frozen=True, tag="process"):
+    """A process started, is still alive, ran again after a freeze, or is about to exit."""
+
+    do: str
+    """`start`, `alive` (once a second), `thaw`, `stop`, or `fail` for an exit on an error."""
+    name: str
+    """`replica`, `agent`, `sandboxer` or `proxy`."""
+    frozen_ms: int = 0
+    """A lower bound on how long it did not run, although it neither worked nor waited for a CPU."""
+    cpu_wait_ms: int = 0
+    """How long it waited for a CPU since its previous `alive` event."""
+    silent_ms: int = 0
+    """The time since a replica's last pong from any peer, or an agent's last renewal, if the next one is overdue."""
+
+
 class Note(Declaration, frozen=True, tag="note"):
     """A sentence for the reader of a trace. Some notes also have fields for the checkers."""
 

@@ -90,6 +90,7 @@ class LinkContext(msgspec.Struct):
         on_rejected: Called with (peer, code) when a peer rejects the handshake.
         wall_clock: Is told to the peers, and learns their wall clocks.
         client: Set while the transport is running.
+        last_pong_ns: When any peer last answered a ping, or when the transport was created.
     """
 
     identity: Callable[[], Identity]
@@ -102,6 +103,7 @@ class LinkContext(msgspec.Struct):
     on_rejected: Callable[[str, str], None]
     wall_clock: MajorityClock | None = None
     client: Client | None = None
+    last_pong_ns: int = 0
 
     def pong(self, ping: Ping) -> Pong:
         """Return the reply to a ping."""
@@ -367,7 +369,7 @@ class PeerLink:
         """Record a pong, which proves the link alive. Return False if it belongs to an earlier connection."""
         session = self.session
         if session is not None and session.number == pong.link:
-            session.last_pong_ns = self._context.clock.now_ns()
+            session.last_pong_ns = self._context.last_pong_ns = self._context.clock.now_ns()
             if pong.at_ns:
                 session.ahead_ns = clock_offset_ns(session.ahead_ns, pong, session.last_pong_ns)
             self._unresponsive_reported = False

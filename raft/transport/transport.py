@@ -109,6 +109,7 @@ class PeerTransport:
         self._context = LinkContext(
             self._current_identity, gate.link_token, clock, rng, tracer, self._log, ping_ns, on_rejected, wall_clock
         )
+        self._context.last_pong_ns = clock.now_ns()
         self._links: dict[str, PeerLink] = {}
         self._relayed: dict[str, RelayedLink] = {}
         self._sampled_methods: set[str] = set()
@@ -224,6 +225,11 @@ class PeerTransport:
     def linked_peers(self) -> list[str]:
         """Return the sorted IDs of peers with an open outbound link or a working route."""
         return [peer for peer in self._addresses if (link := self._link_to(peer)) is not None and link.connected]
+
+    def silent_ms(self) -> int:
+        """Return the time since the last pong of any peer, or 0 if none is overdue."""
+        silent_ns = self._clock.now_ns() - self._context.last_pong_ns
+        return silent_ns // 1_000_000 if self._links and silent_ns > 2 * self._context.ping_ns else 0
 
     def command_versions(self) -> dict[str, int]:
         """Return the command version advertised by each peer that has an inbound link or a route."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping
+from contextlib import closing
 
 import structlog
 
@@ -149,6 +150,11 @@ class Replica:
         Raises:
             StoreReverted: The caller must run a new `Replica`, which replaces the store and rejoins.
         """
+        tracer = self.context.tracer
+        with closing(tracer), self.context.host.watchdog("replica", tracer, self.replication.links.silent_ms):
+            await self._serve()
+
+    async def _serve(self) -> None:
         try:
             await self.ports.listen(self.sessions, self.api.application)
             async with asyncio.TaskGroup() as group:
@@ -192,7 +198,6 @@ class Replica:
             await self.ports.close()
             await self.replication.driver.stop()
             await self.context.audit_log.close()
-            self.context.tracer.close()
 
     def _give_up_store(self, error: StoreReverted) -> None:
         self.context.log_store.mark_reverted()

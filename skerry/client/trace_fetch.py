@@ -115,7 +115,8 @@ async def _download(
                 if response.status != 200:
                     raise to_api_error(response.status, await response.read(), url)
                 with file.open("ab") as stream:
-                    async for chunk in response.content.iter_chunked(CHUNK_BYTES):
+                    # Stop at the listed size. A file that ended later than the others would make them look stopped.
+                    while chunk := await response.content.read(min(CHUNK_BYTES, size - offset - received)):
                         await asyncio.to_thread(stream.write, chunk)
                         received += len(chunk)
         except (aiohttp.ClientError, OSError, TimeoutError) as error:

@@ -14,6 +14,7 @@ import math
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from functools import lru_cache, partial, reduce
 from itertools import permutations, product
+from pathlib import Path
 from typing import Any
 
 from msgspec.structs import asdict, replace
@@ -37,12 +38,14 @@ from cluster.sharding import SPACE, position, ring_of
 from scheduler.model.responses.nodes import NodeSummary
 from scheduler.model.responses.status import ReplicaSummary, StatusResponse
 from scheduler.replication.health import UNREACHABLE
+from skerry.dashboard.observed import RecentFaults
 from skerry.dashboard.views import (
     AllocationView,
     ClusterView,
     ImpairedLink,
     NetworkView,
     NodeView,
+    ObservedView,
     ReplicaView,
     RingOwner,
     RingView,
@@ -99,9 +102,12 @@ class _Poll:
 
 
 class Monitor(StatusReader):
-    """The latest status of each replica. As a `StatusReader`, it resolves selectors to what the user sees."""
+    """The latest status of each replica. As a `StatusReader`, it resolves selectors to what the user sees.
 
-    def __init__(self, backend: LiveBackend) -> None:
+    `trace` is the directory into which the cluster's processes trace, if it is on this machine.
+    """
+
+    def __init__(self, backend: LiveBackend, trace: Path | None = None) -> None:
         super().__init__(backend.api)
         self._backend = backend
         self._views: dict[str, StatusResponse] = {}
@@ -116,15 +122,21 @@ class Monitor(StatusReader):
         self._processes: dict[str, ProcessState] = {}
         self._machine_faults: dict[str, list[MachineFault]] = {}
         self._workload_faults = 0
-        self._chaos_error = ""
+        self._links_error = self._processes_error = ""
+        self._recent_faults = None if trace is None else RecentFaults(trace)
+        self._observed: list[ObservedView] = []
         self._polls = {id: _Poll(partial(self._poll_replica, id), FRESH_S) for id in backend.api.replicas}
-        self._faults_poll = _Poll(self._poll_faults, FAULTS_FRESH_S)
+        # A supervisor that does not respond must not hide the state of the links, nor the other way round.
+        self._fault_polls = _Poll(self._poll_links, FAULTS_FRESH_S), _Poll(self._poll_processes, FAULTS_FRESH_S)
+        self._trace_poll = _Poll(self._poll_trace, FRESH_S)
         self._workloads_poll = _Poll(self._poll_workloads, FRESH_S)
         self._refreshed_s = -math.inf
 
     async def _refresh(self, wait_s: float) -> None:
         self._refreshed_s = _now_s()
-        await asyncio.gather(self._faults_poll.run(WAIT_S), *(poll.run(wait_s) for poll in self._polls.values()))
+        await asyncio.gather(
+            *(poll.run(WAIT_S) for poll in self._fault_polls), *(poll.run(wait_s) for poll in self._polls.values())
+        )
         self._check_access()
 
     async def _poll_replica(self, replica: str) -> None:
@@ -162,15 +174,30 @@ class Monitor(StatusReader):
         if self._error is not None and not self._live_views():
             raise self._error.with_traceback(None)  # each raise would lengthen the traceback
 
-    async def _poll_faults(self) -> None:
+    async def _poll_links(self) -> None:
         try:
             async with asyncio.timeout(READ_TIMEOUT_S):
                 links = await self._backend.links.active()
-                self._links = [ImpairedLink(source=a, target=b, **asdict(link)) for (a, b), link in links.items()]
-                self._machine_faults = await self._backend.nodes.impaired()
-                self._processes, self._chaos_error = dict(await self._backend.nodes.states()), ""
         except (SkerryError, OSError) as error:
-            self._chaos_error = str(error) or "the chaos API does not respond"
+            # A proxy that restarts has no faults, so the last known ones would be a guess.
+            self._links, self._links_error = [], str(error) or "the chaos proxy does not respond"
+        else:
+            self._links = [ImpairedLink(source=a, target=b, **asdict(link)) for (a, b), link in links.items()]
+            self._links_error = ""
+
+    async def _poll_processes(self) -> None:
+        nodes = self._backend.nodes
+        try:
+            async with asyncio.timeout(READ_TIMEOUT_S):
+                self._machine_faults, states = await asyncio.gather(nodes.impaired(), nodes.states())
+                self._processes, self._processes_error = dict(states), ""
+        except (SkerryError, OSError) as error:
+            self._processes_error = str(error) or "the supervisor does not respond"
+
+    async def _poll_trace(self) -> None:
+        if self._recent_faults is not None:
+            with contextlib.suppress(OSError):
+                self._observed = await asyncio.to_thread(self._recent_faults.read)
 
     async def _poll_workloads(self) -> None:
         if self._backend.workloads is not None:
@@ -179,14 +206,15 @@ class Monitor(StatusReader):
 
     def invalidate(self) -> None:
         """Make the next snapshot poll again, because a fault was injected or healed."""
-        self._faults_poll.cancel()  # its response may predate the change
-        self._workloads_poll.cancel()
+        for poll in (*self._fault_polls, self._workloads_poll):
+            poll.cancel()  # its response may predate the change
         for poll in self._polls.values():
             poll.expire()
 
     async def close(self) -> None:
         """Cancel the polls in flight."""
-        tasks = [poll.cancel() for poll in (self._faults_poll, self._workloads_poll, *self._polls.values())]
+        polls = (*self._fault_polls, self._workloads_poll, self._trace_poll, *self._polls.values())
+        tasks = [poll.cancel() for poll in polls]
         await asyncio.gather(*filter(None, tasks), return_exceptions=True)
 
     def _age_s(self, replica: str) -> float:
@@ -194,7 +222,7 @@ class Monitor(StatusReader):
 
     def _live_views(self) -> dict[str, StatusResponse]:
         """Return the views of the replicas that are worth asking, even if they are slow."""
-        running = [id for id in self._views if self._processes.get(id, "running") == "running"]
+        running = [id for id in self._views if self._processes.get(id) not in ("paused", "stopped", "exited")]
         return {id: self._views[id] for id in running if not self._has_failed[id]}
 
     def _current_views(self) -> dict[str, StatusResponse]:
@@ -213,7 +241,8 @@ class Monitor(StatusReader):
     async def snapshot(self) -> ClusterView:
         """Return the cluster's status, each replica's own view, the nodes and the faults in effect."""
         is_watched = _now_s() - self._refreshed_s < CURRENT_S
-        await asyncio.gather(self._refresh(SNAPSHOT_WAIT_S if is_watched else WAIT_S), self._workloads_poll.run(0))
+        wait_s = SNAPSHOT_WAIT_S if is_watched else WAIT_S
+        await asyncio.gather(self._refresh(wait_s), self._workloads_poll.run(0), self._trace_poll.run(0))
         views = self._current_views()
         source = _best_informed(views) if views else min(self._views, key=self._age_s, default="")
         best = self._views.get(source)
@@ -230,7 +259,8 @@ class Monitor(StatusReader):
             links=self._links,
             machine_faults=self._machine_faults,
             workload_faults=self._workload_faults,
-            chaos_error=self._chaos_error,
+            observed=self._observed,
+            chaos_error=self._links_error or self._processes_error,
         )
 
     def _own_report(self, id: str) -> ReplicaSummary | None:

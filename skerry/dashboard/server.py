@@ -288,7 +288,7 @@ class Dashboard(_Pages):
         """The only handlers that work without the bootstrap token."""
         self._cluster = cluster
         self._backend = backend
-        self._monitor = Monitor(backend)
+        self._monitor = Monitor(backend, cluster.live_trace)
         self._faults = ManualFaults(backend, self._monitor)
         self._load = BackgroundLoad(backend)
         self._library = Library(runs)

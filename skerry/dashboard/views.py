@@ -62,6 +62,13 @@ class NodeView(Struct, frozen=True, kw_only=True):
     position: float
 
 
+class ObservedView(Struct, frozen=True):
+    """A freeze or restart that a process has recorded, and that no injected fault explains. It ended at a Unix time."""
+
+    text: str
+    ended_s: float
+
+
 class ClusterView(Struct, frozen=True, kw_only=True):
     """The cluster as its replicas report it, and the faults in effect, from any injector.
 
@@ -79,6 +86,7 @@ class ClusterView(Struct, frozen=True, kw_only=True):
     links: list[ImpairedLink]
     machine_faults: dict[str, list[MachineFault]]
     workload_faults: int
+    observed: list[ObservedView]
     chaos_error: str
 
 

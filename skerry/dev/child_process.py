@@ -22,7 +22,7 @@ from msgspec import Struct
 
 from chaos.backends.leases import Lease, LeaseTable, trace_cluster_fault
 from chaos.backends.protocols import MachineFault, ProcessState
-from cluster.faults.effects import NodeEvidence
+from cluster.faults.effects import NodeEffect, NodeEvidence
 from cluster.runtime import linux_fds
 from cluster.runtime.clock import SystemClock
 from cluster.runtime.readiness import READY_FD_VARIABLE
@@ -40,6 +40,13 @@ RESTART_TIMEOUT_S = STOP_GRACE_S + 30.0
 REFRESH_S = 0.1
 DISK_ERROR_RESTART_S = 1.0
 FAULT_OPS = ("kill", "terminate", "pause")
+_FAULTS_BY_OP = {
+    "kill": ("kill", NodeEffect(killed=True)),
+    "terminate": ("restart", NodeEffect(stopped=True)),
+    "pause": ("pause", NodeEffect(paused=True)),
+    "power": ("power", NodeEffect(powered_off=True)),
+}
+"""The name and the effect with which each operation is traced."""
 
 
 class Request(Struct, frozen=True, omit_defaults=True):
@@ -171,8 +178,10 @@ class Child:
 
     @property
     def state(self) -> ProcessState:
-        """One of "running", "paused" and "stopped". A process that a fault is shutting down counts as stopped."""
-        if not self.running or (self.awaits_restart and not self.paused):
+        """It is "stopped" if a fault has ended it or is shutting it down, and "exited" if it ended otherwise."""
+        if not self.running:
+            return "stopped" if self.awaits_restart else "exited"
+        if self.awaits_restart and not self.paused:
             return "stopped"
         return "paused" if self.paused else "running"
 
@@ -272,7 +281,7 @@ class Child:
 
 
 class _FaultTrace:
-    """Traces faults and heals on behalf of their injectors. The file is created at the first event."""
+    """Traces faults and heals on behalf of their injectors."""
 
     def __init__(self, directory: Path | None) -> None:
         self._directory = directory
@@ -317,8 +326,10 @@ class ProcessTable:
         self._children = children
         self._on_change = on_change
         self._trace = _FaultTrace(trace)
+        self._trace.emit("faults-reset", targets=sorted(children))
         self._leases = LeaseTable(self._trace)
-        self._faults: set[_Fault] = set()
+        self._faults: dict[_Fault, str] = {}
+        """The active faults, each with its ID in the trace."""
         self._exit_watchers: dict[str, asyncio.Task[None]] = {}
         self._machine_watchers: dict[str, asyncio.Task[None]] = {}
         self._lock = asyncio.Lock()
@@ -404,19 +415,25 @@ class ProcessTable:
         await child.machine.begin(fault)
         trace_cluster_fault(self._trace, key)
         if fault.effect.skews_clock:
-            effect = msgspec.to_builtins(fault.effect)
-            self._trace.emit("clock-fault", id=key, kind=fault.kind, target=child.name, node_effect=effect)
+            self._trace_fault(key, fault.kind, child.name, fault.effect)
         self._leases.grant(key, lease, lambda: self._end_machine_fault(child, fault.id))
         if child.name not in self._machine_watchers:
             self._machine_watchers[child.name] = asyncio.create_task(self._watch_machine(child))
         self._on_change(f"{fault.kind} of {child.name}")
         return Reply(ok=True)
 
+    def _trace_fault(self, id: str, kind: str, target: str, effect: NodeEffect) -> None:
+        self._trace.emit("applied-fault", id=id, kind=kind, target=target, node_effect=msgspec.to_builtins(effect))
+
+    def _remove(self, fault: _Fault) -> None:
+        if (id := self._faults.pop(fault, None)) is not None:
+            self._trace.emit("applied-heal", id=id, kind=_FAULTS_BY_OP[fault.op][0], target=fault.name)
+
     async def _end_machine_fault(self, child: Child, id: str) -> NodeEvidence:
         fault = next((fault for fault in child.machine.faults if fault.id == id), None)
         evidence = await child.machine.end(id)
         if fault is not None and fault.effect.skews_clock:
-            self._trace.emit("clock-heal", id=f"{id}:{child.name}", kind=fault.kind, target=child.name)
+            self._trace.emit("applied-heal", id=f"{id}:{child.name}", kind=fault.kind, target=child.name)
         return evidence
 
     async def _watch_machine(self, child: Child) -> None:
@@ -442,26 +459,30 @@ class ProcessTable:
             # the previous one had exited.
             child.awaits_restart = True
             child.send_signal(signal.SIGKILL)
-        self._faults.add(fault)
         trace_id = lease.events[-1].id if lease and lease.events else f"{fault.op} of {fault.name}"
         trace_cluster_fault(self._trace, trace_id)
+        if fault not in self._faults:
+            self._faults[fault] = trace_id
+            kind, effect = _FAULTS_BY_OP[fault.op]
+            self._trace_fault(trace_id, kind, fault.name, effect)
         if lease is not None:  # the fault then heals by itself if its injector dies
             self._leases.grant(str(fault), lease, lambda: self._end(fault, " (the fault's lease expired)"))
         await self._settle(child, f"{fault.op} {fault.name}")
 
     async def _end(self, fault: _Fault, reason: str = "") -> None:
-        self._faults.discard(fault)
+        self._remove(fault)
         description = f"end the {fault.op} of {fault.name}{reason}"
         await self._settle(self._children[fault.name], description, start=fault.op != "pause")
 
     async def _heal_by_hand(self, child: Child, op: str) -> None:
         ended = {fault for fault in self._faults if fault.name == child.name and (op == "start" or fault.op == "pause")}
-        self._faults -= ended
+        for fault in ended:
+            self._remove(fault)
         for impairment in child.machine.faults if op == "start" else ():
             await self._end_machine_fault(child, impairment.id)
             self._leases.release(f"{impairment.id}:{child.name}", None)
         await self._settle(child, f"{op} {child.name}", start=op == "start")
-        for fault in ended - self._faults:  # only now, because this traces the heals
+        for fault in ended - self._faults.keys():  # only now, because this traces the heals
             self._leases.release(str(fault), None)
 
     async def _restart_after_exit(self, child: Child) -> None:

@@ -198,6 +198,7 @@ class DevCluster(DevControl):
         self.apis: dict[str, str] = info["apis"]
         self.chaos_api: str = info["chaos_api"]
         self.trace = Path(info["trace"])
+        self.live_trace: Path | None = self.trace
         self.checkpoint = Path(info["dir"], "trace-checkpoint")
         self.token = Path(info["token_file"]).read_text(encoding="utf-8").strip()
         self.ca_file: str | None = info.get("ca_file")
@@ -262,6 +263,7 @@ class RemoteCluster(ProcessControl):
         self.chaos_api = chaos_api
         self.chaos_token = chaos_token
         self.trace = trace
+        self.live_trace = Path(directory) if (directory := os.environ.get("SKERRY_DASHBOARD_TRACE")) else None
         self.checkpoint = _checkpoint_file(apis)
         self._skipped: Mapping[str, int] = {}
         self.netns: dict[str, Any] | None = None

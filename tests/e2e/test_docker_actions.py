@@ -21,6 +21,9 @@ from typing import Any
 import pytest
 import requests
 
+from chaos.trace.observed import ObservedFault, observed_faults
+from chaos.trace.reachability import FAILOVER_MS
+from chaos.trace.reader import read_trace
 from testbed.clusters.compose_cluster import COMMAND_S, ROOT, ComposeCluster, HostUser, cgroups_of
 from testbed.polling import until
 from tests.support.images import busybox, docker_archive
@@ -31,11 +34,28 @@ pytestmark = [pytest.mark.docker, pytest.mark.root, pytest.mark.slow, pytest.mar
 REPLICAS = ("n1", "n2", "n3")
 AGENTS = ("a1", "a2", "a3", "a4")
 ACTIONS = ("kill", "stop", "restart", "pause", "disconnect", "remove")
-SHORT_S = 2.0
+OBSERVED_AS = {
+    "kill": "crash",
+    "remove": "crash",
+    "stop": "shutdown",
+    "restart": "shutdown",
+    "pause": "freeze",
+    "disconnect": "disconnection",
+}
+SLACK_S = 4.0
+"""A disconnection counts from the last response before it, until the last report before its end."""
+SHORT_S = 2.5
 """Longer than an election timeout, and shorter than a node's lease."""
 RECOVERY_S = 90.0
 """Far below the five minutes for which a health check keeps watching."""
 
+SCENARIO = """
+name = "cut-short"
+duration = "18s"
+cluster = {{ replicas = 3, agents = 2 }}
+load = {{ rate = "10/s" }}
+at = [{{ t = "1s", fault = "{fault}", target = "replica:n1", for = "15s" }}]
+"""
 WEB = """
 import http.server, os, urllib.request
 
@@ -147,11 +167,18 @@ class Lab:
                 stack.callback(self.undo, actions[-1])
             yield actions
 
+    def follow_hints(self, printed: str, actions: list[Action]) -> None:
+        """Follow the script's hint for each action."""
+        for action in actions:
+            (hint,) = re.findall(rf"hint: {action.service} (?:is|was) .*", printed)
+            self.follow_hint(hint, [action])
+
     def follow_hint(self, hint: str, actions: list[Action]) -> None:
         """Run the command that a hint has in backticks, which must undo `actions`."""
         (command,) = re.findall(r"`(.*?)`", hint)
         undoing_s = time.time()
-        self.cluster.command("sh", "-c", command)
+        directory = ROOT if "in Skerry's checkout" in hint else "/"
+        self.cluster.command("env", "-u", "COMPOSE_PROJECT_NAME", "-C", str(directory), "bash", "-c", command)
         self.cluster.forget_containers()
         for action in actions:
             action.undoing_s, action.ended_s = undoing_s, time.time()
@@ -268,24 +295,39 @@ def test_container_that_restarts_without_a_network_recovers(lab: Lab) -> None:
 
 def test_commands_say_what_does_not_respond_and_the_hint_repairs_it(lab: Lab) -> None:
     follower = lab.replicas()[1]
-    with lab.during(("pause", follower), ("disconnect", "a1"), ("kill", "a2")) as actions:
+    with lab.during(("pause", follower), ("disconnect", "a1"), ("remove", "a2")) as actions:
         until(lambda: f"replica {follower}: unreachable" in lab.cluster.cli("status", code=None))
         refused = lab.cluster.json("chaos", "inject", "kill", f"--target=replica:{follower}", "--for=1s", code=4)
         assert refused["error"]["message"] == f"no response from the supervisor of {follower}"
         error = lab.cluster.json("chaos", "heal", code=4)["error"]
         assert error["message"] == f"no response from the supervisor of {follower}, a1, a2"
-        lab.follow_hint(error["hint"], actions)
+        lab.follow_hints(lab.host.run("chaos", "heal", code=4).stderr, actions)
     lab.check_recovery("a1")
 
 
 def test_hints_of_the_script_undo_each_action(lab: Lab) -> None:
     with lab.during(("pause", "proxy"), ("kill", "registry"), ("disconnect", "cli")) as actions:
-        hints = lab.host.run("status", code=4).stderr
-        for action in actions:
-            (hint,) = re.findall(rf"hint: {action.service} is .*", hints)
-            lab.follow_hint(hint, [action])
+        lab.follow_hints(lab.host.run("status", code=4).stderr, actions)
     with lab.during(("kill", "cli")) as actions:
         lab.follow_hint(lab.host.run("status", code=4).stderr, actions)
+    lab.check_recovery()
+
+
+@pytest.mark.parametrize(("fault", "service"), [("isolate", "proxy"), ("pause", "n1")])
+def test_scenario_whose_fault_is_ended_by_a_restart_is_undecided(lab: Lab, fault: str, service: str) -> None:
+    cli = lab.cluster.container("cli")
+    scenario = SCENARIO.format(fault=fault).encode()
+    subprocess.run(["docker", "exec", "-i", cli, "sh", "-c", "cat >cut-short.toml"], input=scenario, check=True)
+    command = ["docker", "exec", cli, "skerry", "chaos", "run", "cut-short.toml"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as run:
+        assert run.stdout is not None
+        assert any(f"{fault} n1" in line for line in run.stdout)
+        time.sleep(SHORT_S)
+        with lab.during(("restart", service)):
+            printed = run.stdout.read()
+    assert "cut-short: unknown" in printed
+    assert "ended early: the proxy or supervisor that applied it was restarted" in printed
+    assert "no fault explains" not in printed
     lab.check_recovery()
 
 
@@ -308,3 +350,29 @@ def test_trace_of_the_actions(lab: Lab, tmp_path: Path) -> None:
     (tmp_path / "actions.json").write_text(json.dumps([asdict(action) for action in lab.actions], indent=1))
     writers = {path.name.split("-")[0] for path in (tmp_path / "trace").iterdir()}
     assert writers >= {*REPLICAS, *AGENTS, "proxy"}
+
+    assert lab.cluster.json("trace", "check", "/runs/docker-actions")["ok"]
+    story = lab.cluster.cli("trace", "explain", "/runs/docker-actions")
+    assert not re.search("ran twice|ran at once|[Nn]o fault was", story)
+
+    assert "n1 was cut off from" in story.replace(" (the leader)", "")  # its injector's events are in another trace
+
+    faults = observed_faults(read_trace(tmp_path / "trace"))
+    for action in lab.actions:
+        is_brief_cut = action.kind == "disconnect" and action.undoing_s - action.done_s < FAILOVER_MS / 1000
+        if action.service in (*REPLICAS, *AGENTS, "proxy") and not is_brief_cut:
+            told = [fault for fault in faults if is_effect(fault, action)]
+            assert told, f"{action} was not observed"
+            assert f"Observed: {told[0].subject} " in story
+    # The test does not control what else freezes or disconnects a process on a busy machine.
+    stops = [fault for fault in faults if fault.interruption.is_stop and fault.interruption.node != "agent-1"]
+    assert [fault.text for fault in stops if not any(is_effect(fault, action) for action in lab.actions)] == []
+
+
+def is_effect(fault: ObservedFault, action: Action) -> bool:
+    """Return whether a fault is what `action` did, with bounds that hold."""
+    seen = fault.interruption
+    if (seen.node, seen.kind) != (action.service, OBSERVED_AS[action.kind]):
+        return False
+    began_in_time = seen.earliest_ms / 1000 <= action.done_s and seen.since_ms / 1000 >= action.started_s - SLACK_S
+    return began_in_time and action.undoing_s - SLACK_S <= seen.until_ms / 1000 <= action.ended_s + RECOVERY_S

@@ -40,7 +40,7 @@ class FakeCluster:
     token = API_TOKEN
 
     def __init__(self, trace: Path) -> None:
-        self.trace = trace
+        self.trace = self.live_trace = trace
         self.responsive = asyncio.Event()
         self.responsive.set()
         self.requests: list[tuple[str, str, Any]] = []

@@ -1,6 +1,7 @@
 """Proxies and their registry: listeners, active toxics and byte counters.
 
-A proxy traces the toxics that were added by hand. A leased fault is traced by its injector.
+A proxy traces the toxics that were added by hand. A leased fault is traced by its injector, and as an
+`applied-fault`, because the injector may write to another trace.
 """
 
 from __future__ import annotations
@@ -47,11 +48,13 @@ FAULTS_MAX = 1024
 
 
 class _FaultRequest(Struct, forbid_unknown_fields=True):
-    """The body of ``POST /faults``. Each toxic has an extra ``proxy`` field."""
+    """The body of ``POST /faults``. Each toxic has an extra ``proxy`` field. The links are only traced."""
 
     id: str
     lease: Lease
     toxics: list[dict[str, Any]]
+    links: list[Pair] = []
+    link_effect: LinkEffect = LinkEffect()
 
 
 class Proxy:
@@ -321,6 +324,8 @@ class Registry:
         self._run_id = run_id
         self._proxies: dict[str, Proxy] = {}
         self._faults: dict[str, list[tuple[Proxy, Toxic]]] = {}
+        self._traced: dict[str, dict[str, str]] = {}
+        """The `FaultEvent` of each fault whose `applied-heal` is still to come."""
         self.leases = LeaseTable(emitter)
 
     def proxies(self) -> dict[str, Proxy]:
@@ -504,6 +509,10 @@ class Registry:
                 proxy.reset_connections()
         self._faults[id] = toxics
         trace_cluster_fault(self._emitter, id)
+        if request.links and request.lease.events:
+            event = self._traced[id] = msgspec.to_builtins(request.lease.events[-1])
+            effect = msgspec.to_builtins(request.link_effect)
+            self._emitter.emit("applied-fault", **event, links=request.links, link_effect=effect)
 
         async def undo() -> None:
             self.remove_fault(id, None)
@@ -521,8 +530,13 @@ class Registry:
         for proxy, toxic in toxics:
             proxy.remove_toxic(toxic.name)
         self._faults.pop(id, None)
+        self._trace_heal(id)
         self.leases.release(id, holder)
         return [LinkTraffic(link=link, crossed=crossed[link], dropped_bytes=dropped_bytes[link]) for link in crossed]
+
+    def _trace_heal(self, id: str) -> None:
+        if (event := self._traced.pop(id, None)) is not None:
+            self._emitter.emit("applied-heal", **event)
 
     def _remaining(self, id: str) -> list[tuple[Proxy, Toxic]]:
         return [
@@ -537,6 +551,7 @@ class Registry:
             toxics = self._remaining(id)
             others = [(proxy, toxic) for proxy, toxic in toxics if proxy is not changed or toxic.name not in names]
             if len(others) < len(toxics):
+                self._trace_heal(id)
                 self.leases.trace_end(id)
                 for proxy, toxic in others:
                     proxy.trace_toxic(toxic)

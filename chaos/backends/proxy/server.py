@@ -35,6 +35,7 @@ from cluster.net.aiohttp_internals import AppRunner
 from cluster.runtime.clock import SystemClock
 from cluster.runtime.rng import SystemRng
 from cluster.telemetry.trace import ROLL_BYTES_DEFAULT, file_tracer, new_incarnation
+from cluster.telemetry.watchdog import Watchdog
 
 VERSION = "2.12.0+skerry"
 BODY_BYTES_MAX = 1 << 20
@@ -326,6 +327,7 @@ async def run_proxy(config: ProxyConfig, *, stop: asyncio.Event | None = None) -
     try:
         host, port = _address(config.listen)
         _check_token(config.token, host)
+        tracer.emit("faults-reset")
         await _populate(registry, config.proxies)
         await runner.setup()
         try:
@@ -333,7 +335,8 @@ async def run_proxy(config: ProxyConfig, *, stop: asyncio.Event | None = None) -
         except OSError as error:
             raise ProxyConfigInvalid(f"cannot listen on {config.listen}: {error}", hint="choose another port") from None
         log.info("chaos proxy listening", listen=config.listen, proxies=len(registry.proxies()))
-        await stop.wait()
+        with Watchdog("proxy", tracer.emit, call_later=asyncio.get_running_loop().call_later):
+            await stop.wait()
     finally:
         await runner.cleanup()
         await registry.close()

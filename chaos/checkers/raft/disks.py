@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from chaos.checkers.base import Finding, Verdict
 from chaos.trace.events import Event, Trace
-from chaos.trace.faults import fault_intervals
+from chaos.trace.faults import known_faults
 from chaos.trace.raft_state import ConfigurationTracker
 from cluster.faults.effects import NodeEffect
 
@@ -16,7 +16,7 @@ _FULLNESS = {"ok": 0, "low": 1, "none": 2}
 def full_leader_hands_over(trace: Trace) -> Finding:
     """Check that a leader with a full disk soon hands over to a voter with more room, unless other faults interfere."""
     verdict = Verdict("full-leader-hands-over")
-    others = [fault for fault in trace.derive(fault_intervals) if fault.node_effect != NodeEffect(disk_full=True)]
+    others = [fault for fault in trace.derive(known_faults) if fault.node_effect != NodeEffect(disk_full=True)]
     for leader, since, until_s in _misplaced_leaderships(trace):
         due_s = since.t + HAND_OVER_S
         if any(other.overlaps(since.t - HAND_OVER_S, due_s) for other in others):

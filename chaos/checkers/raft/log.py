@@ -11,7 +11,7 @@ from collections.abc import Collection
 
 from chaos.checkers.base import ConfigurationRule, DurabilityRule, Finding, LeaderRule, Rule, Verdict
 from chaos.trace.events import FLUSH_MS, Event, Incarnation, Trace
-from chaos.trace.faults import FaultInterval, fault_intervals, separating_fault
+from chaos.trace.faults import FaultInterval, fault_intervals, known_faults, separating_fault
 from chaos.trace.raft_state import (
     SNAPSHOT_INSTALL,
     SNAPSHOT_WRITE,
@@ -214,7 +214,7 @@ def _check_leadership(
     The leadership lasted from the election `leader` until `end_s`, and `configs` are its configurations in order.
     """
     faults = trace.derive(fault_intervals)
-    timing_faults = [fault for fault in faults if _distorts_time(fault) and fault.touches(leader.n)]
+    timing_faults = [fault for fault in trace.derive(known_faults) if _distorts_time(fault) and fault.touches(leader.n)]
     for cut in faults:
         if not cut.overlaps(leader.t, end_s) or _distorts_time(cut):
             continue

@@ -12,7 +12,7 @@ from chaos.checkers.agent_processes import AttemptId, attempt_of
 from chaos.checkers.base import REFS_MAX, Finding, Rule, Verdict
 from chaos.trace.capacity import Allocatable
 from chaos.trace.events import Event, Incarnation, Trace
-from chaos.trace.faults import fault_intervals
+from chaos.trace.faults import known_faults
 from chaos.trace.migrations import COMMITTED_PHASES, is_destination
 from chaos.trace.provisional import fork_events, is_adopted_between, log_position
 from chaos.trace.raft_state import STATE_REPLACED, AppliedRanges, snapshot_installs
@@ -398,7 +398,7 @@ def _check_leases(trace: Trace, verdict: Verdict) -> None:
 def _may_delay_plans(trace: Trace, since_s: float, until_s: float) -> bool:
     """Return whether a fault in this time may have affected the replicas or the links between them."""
     agents = {event.text("node") for event in trace.kind("node")}
-    faults = (fault for fault in trace.derive(fault_intervals) if fault.overlaps(since_s, until_s))
+    faults = (fault for fault in trace.derive(known_faults) if fault.overlaps(since_s, until_s))
     return any(not fault.nodes or not agents.issuperset(fault.nodes) for fault in faults)
 
 

@@ -10,7 +10,7 @@ from chaos.checkers.agent_processes import may_overlap
 from chaos.report.pages.markup import NOTHING
 from chaos.report.pages.plot import Axis, Span, strips
 from chaos.report.pages.timeline import Timeline, absences
-from chaos.trace.attempts import Attempt, overlap_ms, relocations
+from chaos.trace.attempts import Attempt, overlap_ms, overlapped_while_frozen, relocations
 from chaos.trace.sentence import duration
 
 MOVES_MAX = 2
@@ -30,7 +30,7 @@ def moved_allocations(
         return NOTHING
 
     def running(attempt: Attempt) -> Span:
-        end_s = seconds(timeline.us(attempt.ended)) if attempt.ended else until_s
+        end_s = min(until_s, seconds(timeline.place(attempt.end_ms / 1000)))
         return Span(seconds(timeline.us(attempt.started)), end_s, f"{attempt.allocation} runs", "good")
 
     moves = [
@@ -45,7 +45,9 @@ def moved_allocations(
         if both_ms := overlap_ms(older, newer):
             start_s = running(newer).start
             label, colour = f"ran twice for {duration(both_ms)}", "bad"
-            if may_overlap(timeline.trace, older, newer):  # red would look like a violation
+            if overlapped_while_frozen(timeline.trace, older, newer):
+                label, colour = f"{older.node} frozen for {duration(both_ms)}", "c0"
+            elif may_overlap(timeline.trace, older, newer):  # red would look like a violation
                 label, colour = f"{label} (allowed)", "c0"
             rows.append(("↳ both", [Span(start_s, start_s + both_ms / 1000, label, colour)]))
     note = f"Only {MOVES_MAX} of {len(moves)} moved allocations are shown." if len(moves) > MOVES_MAX else ""

@@ -15,8 +15,9 @@ from msgspec.structs import replace
 
 from chaos.report.pages.markup import render_template
 from chaos.report.pages.timeline import Timeline
-from chaos.trace.faults import HEALTHY, fault_intervals
+from chaos.trace.faults import HEALTHY, injected_faults
 from chaos.trace.members import member_phase, target_name
+from chaos.trace.observed import observed_faults
 from chaos.trace.reachability import Phase, reachability
 from cluster.faults.effects import LinkEffect, Pair
 
@@ -53,6 +54,7 @@ class Band(Struct, frozen=True):
         links: Directed pairs of lanes: the cut links, or else the degraded ones.
         first: The trace position of the event that began it.
         process: Whether it is a kill or a pause, which the timeline draws on the process's own lane.
+        observed: Whether only the affected process recorded it.
     """
 
     start: int
@@ -63,6 +65,7 @@ class Band(Struct, frozen=True):
     sides: tuple[tuple[int, ...], ...] = ()
     links: tuple[tuple[int, int], ...] = ()
     process: bool = False
+    observed: bool = False
 
 
 def _impaired(phase: Phase) -> dict[Pair, LinkEffect]:
@@ -123,7 +126,7 @@ def bands(timeline: Timeline, member_lanes: Mapping[str, int] | None = None) -> 
         is_only_members = member_lanes and not _impaired(period.phase)
         label = describe_members(period.members) if is_only_members else period.label
         found.append(Band(period.start, period.end, label, first, cut, sides, links))
-    for interval in timeline.trace.derive(fault_intervals):
+    for interval in timeline.trace.derive(injected_faults):
         if interval.is_incomplete or not interval.on_links or interval.link_effect == HEALTHY:
             start = timeline.us(interval.fault)
             end = timeline.end if interval.heal is None else max(start, timeline.us(interval.heal))
@@ -137,6 +140,10 @@ def bands(timeline: Timeline, member_lanes: Mapping[str, int] | None = None) -> 
                 detail = "failed to apply"
             label = ": ".join(filter(None, (f"{interval.kind} {targets}".strip(), detail)))
             found.append(Band(start, end, label, timeline.at(interval.fault), process=process))
+    for fault in timeline.trace.derive(observed_faults):
+        seen = fault.interruption
+        start, end = timeline.place(seen.since_ms / 1000), timeline.place(seen.until_ms / 1000)
+        found.append(Band(start, end, fault.label, timeline.at(seen.began), process=True, observed=True))
     return sorted(found, key=lambda band: band.start)
 
 

@@ -7,17 +7,19 @@ from __future__ import annotations
 
 import heapq
 import re
+from functools import cached_property
 from itertools import pairwise
 from typing import Any
 
 from msgspec import Struct
 from msgspec.structs import replace
 
-from chaos.trace.attempts import powered_off
+from chaos.trace.attempts import attempt_end
 from chaos.trace.clock import run_clock
 from chaos.trace.events import Event, Incarnation, Trace
-from chaos.trace.faults import fault_intervals, observed_end
+from chaos.trace.faults import injected_faults, observed_end
 from chaos.trace.nodes import node_changes
+from chaos.trace.observed import observed_faults
 from chaos.trace.provisional import merge_decisions
 from scheduler.model.provisional import is_provisional
 
@@ -159,12 +161,18 @@ class Timeline:
             self.by_incarnation.setdefault((event.n, event.inc), []).append(event)
 
     def at(self, event: Event | None) -> int:
-        """Return the event's position in the trace, or -1 for None."""
-        return -1 if event is None else self.position[id(event)]
+        """Return the event's position in the trace, or -1 for None. A fault's stand-in has that of its evidence."""
+        if event is None:
+            return -1
+        return self.position[id(event)] if id(event) in self.position else self._positions_by_ref[event.ref]
+
+    @cached_property
+    def _positions_by_ref(self) -> dict[str, int]:
+        return {event.ref: at for at, event in enumerate(self.trace.events)}
 
     def us(self, event: Event) -> int:
         """Return the event's time on the axis, in microseconds."""
-        return self.axis[self.position[id(event)]]
+        return self.axis[self.position[id(event)]] if id(event) in self.position else self.place(event.t)
 
     def place(self, unix_s: float) -> int:
         """Return the position on the axis that is nearest to a Unix time."""
@@ -232,9 +240,15 @@ def _incarnation_roles(timeline: Timeline, lane: int, events: list[Event], end: 
 
 
 def absences(timeline: Timeline) -> list[Bar]:
-    """Build bars for kills, pauses, replica downtime and lost nodes."""
+    """Build bars for kills, pauses, observed faults, replica downtime and lost nodes."""
     found = _declared_lost(timeline)
-    for interval in timeline.trace.derive(fault_intervals):
+    for fault in timeline.trace.derive(observed_faults):
+        seen = fault.interruption
+        start, end = timeline.place(seen.since_ms / 1000), timeline.place(seen.until_ms / 1000)
+        what: str = "stop" if seen.is_stop else seen.kind
+        ends = timeline.at(seen.began), timeline.at(seen.ended)
+        found.append(Bar(timeline.number[seen.node], start, end, what, *ends, label=fault.label))
+    for interval in timeline.trace.derive(injected_faults):
         lane = timeline.lane_of(interval.fault.text("target"))
         if (what := interval.absence) and lane >= 0:
             ended = observed_end(timeline.trace, interval)
@@ -274,30 +288,33 @@ def _declared_lost(timeline: Timeline) -> list[Bar]:
 
 
 def workloads(timeline: Timeline) -> list[Bar]:
-    """Build a bar for each attempt, from its start or adoption until it exits or its node loses power."""
+    """Build a bar for each attempt, from its start or adoption until it is last known to have run."""
     open_: dict[tuple[str, str, int], tuple[Event, str]] = {}
+    watchers: dict[Event, Event] = {}
     bars: list[Bar] = []
     for event in timeline.trace.kind("run"):
         key, do = (event.n, event.text("allocation"), event.number("epoch")), event.text("do")
         if do in ("start", "adopt"):
-            open_.setdefault(key, (event, ""))
+            started, _ = open_.setdefault(key, (event, ""))
+            watchers[started] = event
         elif key in open_ and do in (*_SELF_STOP_REASONS, "stop"):
             started, why = open_[key]
             if why not in _SELF_STOP_REASONS:  # the stop that follows such a reason must not hide it
                 open_[key] = (started, "stopped" if do == "stop" else do)
         elif key in open_ and do == "exit":
             started, why = open_.pop(key)
-            bars.append(_workload_bar(timeline, started, event, why or _exit_label(event.mapping("exit"))))
-    bars += [_workload_bar(timeline, started, None, why or "running") for started, why in open_.values()]
+            what = why or _exit_label(event.mapping("exit"))
+            bars.append(_workload_bar(timeline, started, watchers[started], event, what))
+    for started, why in open_.values():
+        bars.append(_workload_bar(timeline, started, watchers[started], None, why or "running"))
     return assign_rows(bars)
 
 
-def _workload_bar(timeline: Timeline, started: Event, ended: Event | None, what: str) -> Bar:
-    # A node that lost power reports the exit only once it has booted again.
-    for fault in timeline.trace.derive(powered_off).get(started.n, ()):
-        if started.hlc < fault.hlc and (ended is None or fault.hlc < ended.hlc):
-            ended, what = fault, "lost"
+def _workload_bar(timeline: Timeline, started: Event, watcher: Event, exited: Event | None, what: str) -> Bar:
+    ended, end_ms, is_certain = attempt_end(timeline.trace, watcher, exited)
     start, end = timeline.us(started), timeline.us(ended) if ended is not None else timeline.end
+    if not is_certain:
+        end, what = timeline.place(end_ms / 1000), "lost"
     label, number = started.text("allocation"), started.number("attempt")
     if is_provisional(started.number("epoch")):
         decision = timeline.trace.derive(_merged_attempts).get((label, started.number("epoch")))

@@ -6,16 +6,32 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from itertools import groupby
 
+from msgspec.structs import replace
+
 from chaos.faults.descriptions import described_faults, leader_at
 from chaos.report.story.faults import majority_contact
 from chaos.trace.events import Event, Trace
 from chaos.trace.facts import Disconnected, NoAcknowledgement
+from chaos.trace.observed import observed_faults
 from chaos.trace.outages import IDLE_MS, Outage, outages, outages_by_side
 from chaos.trace.reachability import Phase, failed_direction, phase_at, phases_between, reachability
-from chaos.trace.sentence import TimedSentence, duration, elapsed, join_names, join_some, pluralise, sentence_at
+from chaos.trace.sentence import (
+    REPEAT_GAP_MS,
+    REPEATS_MIN,
+    TimedSentence,
+    duration,
+    elapsed,
+    join_names,
+    join_some,
+    pluralise,
+    sentence_at,
+    sentence_during,
+    series,
+)
 from chaos.trace.writes import Write, measured_writes, percentile_ms
 from chaos.verdict.causes import (
     Cause,
+    faults_begun,
     leader_impairment,
     leader_losses,
     leaders,
@@ -23,7 +39,7 @@ from chaos.verdict.causes import (
     timeout_growths,
     unknown_cause,
 )
-from chaos.verdict.stalls import meanwhile, recorded_stall
+from chaos.verdict.stalls import meanwhile, recorded_stall, starved_replica
 
 NOTABLE_MS = 500
 """The minimum length of a stranding, and of the part of a side's outage that other sides did not share."""
@@ -32,20 +48,55 @@ LEAD_MS = 50
 SLOWDOWN_FACTOR, SLOWDOWN_MS, SAMPLES_MIN = 2, 10, 5
 """Writes are slow if the median of enough samples exceeds the baseline by both this factor and this time."""
 CAUSES_MAX = 3
+STARVED = "a replica was starved of CPU"
 
 
 def write_outages(trace: Trace) -> list[TimedSentence]:
     """Describe every period in which no write was acknowledged."""
     narration = []
-    for outage in trace.derive(outages):
-        causes = outage_causes(trace, outage)
-        text = f"Outage: no write was acknowledged for {_extent(outage)}. {_blame(trace, outage, causes)}"
-        refs = [outage.began, outage.ended, *(event for cause in causes for event in cause.events)]
-        facts = [NoAcknowledgement(outage.began.t, outage.ended.t)] if outage.run else []
+    for group in _repeated(trace, trace.derive(outages)):
+        facts = [NoAcknowledgement(outage.began.t, outage.ended.t) for outage in group if outage.run]
+        causes = [outage_causes(trace, outage) for outage in group]
+        if len(group) > 1:
+            narration.append(replace(_fold(trace, "outages: no write was", group, causes), facts=tuple(facts)))
+            continue
+        (outage,) = group
+        text = f"Outage: no write was acknowledged for {_extent(outage)}. {_blame(trace, outage, causes[0])}"
+        refs = [outage.began, outage.ended, *(event for cause in causes[0] for event in cause.events)]
         narration.append(sentence_at(_start(trace, outage), text, refs, rank=2, facts=facts))
         end = outage.resumed or outage.ended
         narration.append(sentence_at(end, _recovery(trace, outage), [end, outage.began], rank=2))
     return narration
+
+
+def _repeated(trace: Trace, found: Sequence[Outage]) -> Iterator[list[Outage]]:
+    """Group the outages that the same clients saw again and again without a new fault. Others stay alone."""
+    alike: dict[tuple[object, ...], list[Outage]] = {}
+    for outage in found:
+        faults = faults_begun(trace, outage.since_ms + LEAD_MS)
+        alike.setdefault((outage.run, outage.side, outage.resumed is None, faults), []).append(outage)
+    for outages_alike in alike.values():
+        for group in series(outages_alike, lambda outage: (outage.since_ms, outage.until_ms), REPEAT_GAP_MS):
+            yield from [group] if len(group) >= REPEATS_MIN else ([outage] for outage in group)
+
+
+def _fold(trace: Trace, subject: str, group: Sequence[Outage], causes: Sequence[Sequence[Cause]]) -> TimedSentence:
+    """Describe repeated outages in one sentence, with how often each cause began one."""
+    durations_ms = [outage.duration_ms for outage in group]
+    text = f"{len(group)} {subject} acknowledged for {duration(sum(durations_ms))} in total"
+    text += f", and for up to {duration(max(durations_ms))} at a time."
+    triggers = Counter(STARVED if STARVED in texts else texts[0] for texts in map(_texts, causes) if texts)
+    ranked = sorted(triggers, key=lambda trigger: (trigger != STARVED, -triggers[trigger]))
+    if ranked:
+        counted = [f"{trigger} ({triggers[trigger]} of {len(group)})" for trigger in ranked]
+        text += f" Cause: {join_some(counted, CAUSES_MAX)}."
+    else:
+        text += f" {unknown_cause(trace, group[0].since_ms, group[-1].until_ms)}"
+    return sentence_during([event for outage in group for event in (outage.began, outage.ended)], text, rank=2)
+
+
+def _texts(causes: Sequence[Cause]) -> list[str]:
+    return [cause.text for cause in causes]
 
 
 def _start(trace: Trace, outage: Outage) -> Event:
@@ -63,8 +114,14 @@ def _extent(outage: Outage) -> str:
     return f"{length}, despite {pluralise(len(outage.writes), 'request')}{errors}"
 
 
+def stall_during(trace: Trace, outage: Outage) -> str:
+    """Describe how the harness's machine or a replica was starved of CPU during an outage, or return ""."""
+    period_ms = outage.since_ms, outage.until_ms
+    return recorded_stall(trace, *period_ms) or starved_replica(trace, *period_ms)
+
+
 def _blame(trace: Trace, outage: Outage, causes: Sequence[Cause]) -> str:
-    stall = meanwhile(recorded_stall(trace, outage.since_ms, outage.until_ms))
+    stall = meanwhile(stall_during(trace, outage))
     if not causes:
         return unknown_cause(trace, outage.since_ms, outage.until_ms) + stall
     return f"Cause: {join_some([cause.text for cause in causes], CAUSES_MAX)}.{stall}"
@@ -93,6 +150,10 @@ def outage_causes(trace: Trace, outage: Outage) -> list[Cause]:
         causes.append(loss.cause or unexplained)
     if not causes and (leader := leader_at(trace, outage.began)):
         causes.append(leader_impairment(leader, phases) or _refusal(outage) or _hung_disks(leader, phases))
+
+    has_fault = any(loss.cause for loss in losses) if losses else any(causes)
+    if not has_fault and starved_replica(trace, outage.since_ms, outage.until_ms):
+        causes.append(Cause(STARVED, (outage.began,)))
 
     # The causes that made it last longer.
     causes.append(_no_majority(outage, phases))
@@ -181,6 +242,7 @@ def _recovery(trace: Trace, outage: Outage) -> str:
     ends = [fault.healed for fault in described] + [
         cut.heal for fault in described if fault.flaps for cut in fault.intervals
     ]
+    ends += [fault.interruption.ended for fault in trace.derive(observed_faults)]
     heals = [heal for heal in ends if heal and outage.began.hlc < heal.hlc < end.hlc]
     elected = [event for event in trace.derive(leaders) if outage.began.hlc < event.hlc < end.hlc]
     after = [f"{elapsed(max(heals, key=lambda heal: heal.hlc), end)} after a fault ended"] if heals else []
@@ -226,20 +288,20 @@ def side_name(trace: Trace, side: str) -> str:
 def side_outages(trace: Trace) -> list[TimedSentence]:
     """Describe the outages that only some clients saw."""
     narration = []
-    for outage in trace.derive(partial_outages):
-        causes = _side_causes(trace, outage)
-        clients = side_name(trace, outage.side)
+    for group in _repeated(trace, trace.derive(partial_outages)):
+        causes = [_side_causes(trace, outage) for outage in group]
+        clients = side_name(trace, group[0].side)
+        if len(group) > 1:
+            narration.append(_fold(trace, f"partial outages: {clients} had no write", group, causes))
+            continue
+        (outage,) = group
         text = f"Partial outage: {clients} had no write acknowledged for {_extent(outage)}."
-        refs = [outage.began, outage.ended, *(event for cause in causes for event in cause.events)]
-        text += f" {_blame(trace, outage, causes)}"
-        start, lasted_ms = _start(trace, outage), outage.duration_ms
-        topic = f"outage of {clients}: {[cause.text for cause in causes]}" if outage.resumed else ""
-        narration.append(sentence_at(start, text, refs, rank=3, topic=topic, lasted_ms=lasted_ms))
+        refs = [outage.began, outage.ended, *(event for cause in causes[0] for event in cause.events)]
+        text += f" {_blame(trace, outage, causes[0])}"
+        narration.append(sentence_at(_start(trace, outage), text, refs, rank=3))
         if outage.resumed:
             text = f"Recovery: {clients} could write again after {_time_to_recover(outage, outage.resumed)}."
-            narration.append(
-                sentence_at(outage.resumed, text, [outage.resumed], rank=3, topic=f"recovery of {clients}")
-            )
+            narration.append(sentence_at(outage.resumed, text, [outage.resumed], rank=3))
     return narration
 
 
@@ -263,8 +325,8 @@ def _side_causes(trace: Trace, outage: Outage) -> list[Cause]:
 
 def _obstacle(phase: Phase, replica: str, leader: str) -> str:
     """Return what kept a replica from following the leader and serving writes, or ""."""
-    if not phase.is_running(replica):
-        return f"{replica} was {'down' if replica in phase.down else 'paused'}"
+    if condition := phase.condition(replica):
+        return f"{replica} was {condition}"
     if leader and phase.reaches_majority(leader):
         verb = failed_direction(phase, replica, leader)
         return "" if phase.connected(replica, leader) else f"{replica} could not {verb} the leader {leader}"
@@ -300,7 +362,7 @@ def stranded_followers(trace: Trace) -> list[TimedSentence]:
 
 
 def _is_stranded(phase: Phase, node: str, leader: str) -> bool:
-    running = node in phase.voters and phase.is_running(node)
+    running = node in phase.voters and not phase.condition(node)
     return running and phase.reaches_majority(leader) and not phase.connected(node, leader)
 
 

@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import permutations
+from itertools import groupby, permutations
+
+from msgspec.structs import replace
 
 from chaos.faults.descriptions import CLAUSES_MAX, TOGETHER_MS, DescribedFault, described_faults, leader_at
 from chaos.faults.node_proof import describe_evidence, why_unproven
 from chaos.trace.events import Event, Trace
-from chaos.trace.facts import Disconnected, Fact, Leading, ReplicaStates
+from chaos.trace.facts import Cut, Disconnected, Fact, Halted, Leading, ReplicaStates, Unanswered
+from chaos.trace.faults import RESTART
+from chaos.trace.observed import BRIEF_MS, observed_faults
+from chaos.trace.processes import starvations
 from chaos.trace.reachability import Phase, Shape, reachability
 from chaos.trace.sentence import (
     TimedSentence,
@@ -19,8 +24,12 @@ from chaos.trace.sentence import (
     join_some,
     pluralise,
     sentence_at,
+    sentence_during,
+    series,
 )
-from cluster.faults.effects import NodeEvidence
+from cluster.faults.effects import NodeEvidence, Pair
+
+STARVED_GAP_MS = 10_000
 
 
 def faults(trace: Trace) -> list[TimedSentence]:
@@ -61,6 +70,7 @@ def _heal(heal: Event, group: list[DescribedFault]) -> TimedSentence:
     are_few_and_distinct = len(group) <= 2 and len(names) == len(group)
     subject = join_names(names) if are_few_and_distinct else f"all {len(group)} faults"
     text = f"{subject[0].upper()}{subject[1:]} ended after {elapsed(group[0].began, heal)}"
+    text += ", because the proxy or supervisor that applied it was restarted" if heal.get("by") == RESTART else ""
     cuts = [part for fault in group for part in fault.intervals if part.link_effect.cut]
     # The byte counts show whether the cuts held. Not every backend has them.
     counted = [traffic for cut in cuts for traffic in cut.traffic if traffic.crossed is not None]
@@ -100,13 +110,67 @@ def _evidence(group: list[DescribedFault]) -> str:
             touched[part.on_links] = touched.get(part.on_links, 0) + count
             lapsed.update(map(str, part.heal.sequence("lapsed")))
     if not touched:
-        return " Traffic between workloads was left alone." if any(fault.on_agents for fault in group) else ""
+        # Only the injector's own heal would have counted that traffic.
+        is_counted = all(part.heal and part.heal.has("whole_ms") for fault in group for part in fault.intervals)
+        is_spared = is_counted and any(fault.on_agents for fault in group)
+        return " Traffic between workloads was left alone." if is_spared else ""
     counts = [
         pluralise(count, "packet") if on_links else pluralise(count, "process", "processes")
         for on_links, count in touched.items()
     ]
     text = f" {'It' if len(group) == 1 else 'They'} touched {join_names(counts)} of workloads"
     return f"{text}, but lapsed on {join_names(sorted(lapsed))}." if lapsed else f"{text}."
+
+
+def observations(trace: Trace) -> list[TimedSentence]:
+    """Tell the faults that only the affected processes recorded."""
+    narration = []
+    for fault in trace.derive(observed_faults):
+        seen = fault.interruption
+        period_s = seen.since_ms / 1000, seen.until_ms / 1000
+        fact: Fact = Halted(seen.earliest_ms / 1000, *period_s, seen.node, seen.process)
+        if seen.kind == "disconnection":
+            fact = Unanswered(*period_s, seen.node)
+        # The text of a stop allows for its uncertain start. The others are told from when they were certain.
+        since_ms = seen.earliest_ms if seen.is_stop else seen.since_ms
+        topic = fault.name if fault.lasted_ms < BRIEF_MS else ""  # a crash loop, or the stalls of a busy machine
+        refs = filter(None, (seen.began, seen.ended))
+        told = sentence_at(seen.began, f"Observed: {fault.text}.", refs, topic=topic, facts=[fact])
+        narration.append(replace(told, hlc=since_ms << 16, until_ms=seen.until_ms))
+    return narration + _starved_replicas(trace)
+
+
+def _starved_replicas(trace: Trace) -> list[TimedSentence]:
+    """Tell when replicas were starved of CPU, with one sentence for those that were starved together."""
+    narration = []
+    for group in series(trace.derive(starvations), lambda item: (item.began.ms, item.ended.ms), STARVED_GAP_MS):
+        names = sorted({item.began.n for item in group})
+        share = sum(item.waited_ms for item in group) / sum(item.ended.ms - item.began.ms for item in group)
+        text = f"Observed: {join_names(names)} {'was' if len(names) == 1 else 'were'} starved of CPU"
+        events = [event for item in group for event in (item.began, item.ended)]
+        narration.append(sentence_during(events, f"{text}, and waited for one {min(share, 1):.0%} of the time."))
+    return narration
+
+
+def combined_cut(trace: Trace, since_s: float = 0) -> list[TimedSentence]:
+    """Describe the longest cut between replicas that no single fault describes, if there is one since a Unix time."""
+    periods = []
+    # Other faults begin and end phases too, such as a pause in the middle of a partition.
+    for links, group in groupby(trace.derive(reachability), key=_voter_cuts):
+        phases = list(group)
+        cuts = [fault for fault in phases[0].faults if fault.link_state.cut]
+        if links and phases[0].began.t >= since_s and not any(set(links) <= set(fault.links) for fault in cuts):
+            periods.append((phases[-1].until_ms - phases[0].since_ms, phases[0]))
+    if not periods:
+        return []
+    lasted_ms, phase = max(periods, key=lambda period: period[0])
+    fact = Cut(phase.since_ms / 1000, (phase.since_ms + lasted_ms) / 1000, tuple(_voter_cuts(phase)))
+    text = f"{_describe_shape(phase.shape, phase)}, for {duration(lasted_ms)}."
+    return [sentence_at(phase.began, text, [phase.began], facts=[fact])]
+
+
+def _voter_cuts(phase: Phase) -> list[Pair]:
+    return [pair for pair in permutations(phase.voters, 2) if phase.link(*pair).cut]
 
 
 def network_states(trace: Trace) -> list[TimedSentence]:
@@ -132,19 +196,20 @@ def _state_facts(phase: Phase) -> list[Fact]:
     stopped = tuple(
         sorted(name for name in phase.voters if not phase.is_running(name) and name not in _stopping(phase))
     )
-    cuts = [pair for pair in permutations(phase.voters, 2) if phase.link(*pair).cut]
+    cuts = _voter_cuts(phase)
     able = tuple(sorted(filter(phase.reaches_majority, phase.voters)))
     return [ReplicaStates(since_s, until_s, stopped, able), *(Disconnected(since_s, until_s, *pair) for pair in cuts)]
 
 
 def describe_state(phase: Phase) -> str:
     """Describe which voters are stopped and how they are connected, or return "" if all is well."""
-    stopping = _stopping(phase)
-    down = [node for node in phase.down if node not in stopping]
+    voters_by_condition: dict[str, list[str]] = {}
+    for voter in filter(phase.condition, phase.voters):
+        condition = "stopping or stopped" if voter in _stopping(phase) else phase.condition(voter)
+        voters_by_condition.setdefault(condition, []).append(voter)
     clauses = [
-        f"{join_names(nodes)} {'is' if len(nodes) == 1 else 'are'} {word}"
-        for word, stopped in (("down", down), ("stopping or stopped", stopping), ("paused", phase.paused))
-        if (nodes := [node for node in stopped if node in phase.voters])
+        f"{join_names(voters)} {'is' if len(voters) == 1 else 'are'} {condition}"
+        for condition, voters in sorted(voters_by_condition.items())
     ]
     if (shape := phase.shape).kind != "connected":
         clauses.append(_describe_shape(shape, phase))
@@ -171,7 +236,7 @@ def _describe_shape(shape: Shape, phase: Phase) -> str:
             return (
                 f"{replicas} are partially partitioned ({groups}), connected only through {join_names(shape.bridges)}"
             )
-    cuts = [pair for pair in permutations(phase.voters, 2) if phase.link(*pair).cut]
+    cuts = _voter_cuts(phase)
     links = [f"{a} {'<->' if (b, a) in cuts else '->'} {b}" for a, b in cuts if a < b or (b, a) not in cuts]
     return f"the replicas are partially connected (cut: {join_some(links, 2 * CLAUSES_MAX, ', ')})"
 

@@ -12,8 +12,8 @@ from chaos.checkers import Finding
 from chaos.checkers.runner import check_trace
 from chaos.faults.descriptions import TOGETHER_MS, described_faults
 from chaos.history.jepsen import Verdict
-from chaos.report.story.availability import outage_causes, partial_outages, side_name, split_by_faults
-from chaos.report.story.faults import describe_state
+from chaos.report.story.availability import outage_causes, partial_outages, side_name, split_by_faults, stall_during
+from chaos.report.story.faults import combined_cut
 from chaos.report.story.provisional import durable_kind, provisional_summary
 from chaos.report.story.shards import shard_summary
 from chaos.report.story.system import NEVER_STARTED, describe_clients, describe_roles, is_only_host
@@ -24,12 +24,12 @@ from chaos.trace.clock import never_started
 from chaos.trace.events import Trace
 from chaos.trace.http_requests import http_requests
 from chaos.trace.members import system_run
+from chaos.trace.observed import BRIEF_MS, notable_faults, observed_faults
 from chaos.trace.outages import Outage, outages
-from chaos.trace.reachability import reachability
 from chaos.trace.sentence import duration, elapsed, join_names, join_some, pluralise
 from chaos.trace.writes import Write, measured_writes, percentile_ms
 from chaos.verdict.causes import LeaderLoss, leader_losses, leaders, stall_before, timeout_growths
-from chaos.verdict.stalls import meanwhile, recorded_stall
+from chaos.verdict.stalls import meanwhile
 
 ITEMS_MAX = 3
 FAULT_NAMES_MAX = 12
@@ -81,7 +81,11 @@ def headlines(
         lines[HOST] = " ".join(filter(None, (disruption(trace, since_s), safety if is_violated else "")))
         return [Headline(label, text) for label, text in lines.items() if text]
     is_durable = any(finding.ok for finding in findings if finding.name == "no-acknowledged-placement-lost")
-    lines = {"Faults": _faults(trace, since_s), "Users": describe_requests(requests) if requests else ""}
+    lines = {
+        "Faults": _faults(trace, since_s),
+        "Observed": _observed(trace, since_s),
+        "Users": describe_requests(requests) if requests else "",
+    }
     own = {
         "Leadership": _leadership(trace, since_s),
         "Shards": shard_summary(trace, since_s),
@@ -107,7 +111,10 @@ def headlines(
 def _faults(trace: Trace, since_s: float) -> str:
     found = [fault for fault in trace.derive(described_faults) if fault.healed is None or fault.healed.t >= since_s]
     told = [f"{fault.text} ({elapsed(fault.began, fault.healed) if fault.healed else 'not healed'})" for fault in found]
-    text = f"{'. '.join(told)}." if found else "No fault was injected."
+    if not found:
+        is_noted = any(note.has("fault") and note.t >= since_s for note in trace.kind("note"))
+        return "A client injected faults, but its trace is missing." if is_noted else "No fault was injected."
+    text = f"{'. '.join(told)}."
     moments = 1 + sum(later.began.ms - earlier.began.ms > TOGETHER_MS for earlier, later in pairwise(found))
     is_shortened = moments > ITEMS_MAX or len(found) > 2 * ITEMS_MAX
     if is_shortened:  # any of them may be the decisive one, so shorten them all
@@ -118,12 +125,22 @@ def _faults(trace: Trace, since_s: float) -> str:
             names = [pluralise(count, f"{kind} fault") for kind, count in kinds.items()]
         text = f"{len(found)} faults: {'; '.join(names)}."
     # Overlapping faults can give the network a shape that none of them describes alone.
-    combined = [p for p in trace.derive(reachability) if len(p.faults) > 1 and p.began.t >= since_s and p.cuts]
-    longest = max(combined, key=lambda phase: phase.until_ms - phase.since_ms, default=None)
-    if longest is None or longest.shape.kind == "connected":
-        return text
-    state = f"{describe_state(longest)}, for {duration(longest.until_ms - longest.since_ms)}."
-    return f"{text} Their longest overlap: {state}" if is_shortened else f"{text} Together: {state}"
+    for cut in combined_cut(trace, since_s):
+        text += f" {'Their longest overlap' if is_shortened else 'Together'}: {cut.sentence.text}"
+    return text
+
+
+def _observed(trace: Trace, since_s: float) -> str:
+    """Summarise the faults that only their processes recorded. Return "" if there are only brief ones, or none."""
+    found = [
+        fault for fault in trace.derive(observed_faults) if fault.interval.until_s >= since_s and not fault.is_brief
+    ]
+    if len(found) <= ITEMS_MAX:
+        text = "; ".join(fault.text for fault in found)
+        return text and f"{text[0].upper() if text.startswith('the ') else text[0]}{text[1:]}."
+    counts = Counter(fault.name for fault in found)
+    names = [name if count == 1 else f"{name} ({count} times)" for name, count in counts.items()]
+    return f"{len(found)} faults: {join_some(names, FAULT_NAMES_MAX)}."
 
 
 def _leadership(trace: Trace, since_s: float) -> str:
@@ -173,10 +190,12 @@ def _availability(trace: Trace, sent: Sequence[Write], since_s: float) -> str:
         total = f"{len(found)} outages, {duration(sum(outage.duration_ms for outage in found))} in total. The longest"
         causes = join_some([cause.text for cause in outage_causes(trace, longest)], ITEMS_MAX)
         text = f"{total if len(found) > 1 else 'One outage, which'} lasted {duration(longest.duration_ms)}"
-        stall = recorded_stall(trace, longest.since_ms, longest.until_ms)
+        stall = stall_during(trace, longest)
         text += f": {causes}." if causes else "." if stall else "; its cause is unknown."
         text += meanwhile(stall)
         text += "" if found[-1].resumed else " Writes had not resumed when the last one was sent."
+    if _has_fault_without_writes(trace, sent, since_s):
+        text = f"{text if found else 'No write met an outage.'} During some faults, no write was sent."
     sides: dict[str, int] = {}
     for partial in filter(is_measured, trace.derive(partial_outages)):
         sides[partial.side] = sides.get(partial.side, 0) + partial.duration_ms
@@ -184,6 +203,15 @@ def _availability(trace: Trace, sent: Sequence[Write], since_s: float) -> str:
         told = [f"{side_name(trace, side)} for {duration(ms)}" for side, ms in sorted(sides.items())]
         text += f" Unable to write: {join_some(told, ITEMS_MAX, ', ')}."
     return f"{text} {provisional_summary(trace, since_s)}".rstrip()
+
+
+def _has_fault_without_writes(trace: Trace, sent: Sequence[Write], since_s: float) -> bool:
+    """Return whether a fault may have caused an outage that nothing measured."""
+    return any(
+        not any(fault.overlaps(write.sent.t, (write.ended or write.sent).t) for write in sent)
+        for fault in notable_faults(trace)
+        if fault.until_s - max(fault.since_s, since_s) > BRIEF_MS / 1000
+    )
 
 
 def _latency(trace: Trace, sent: Sequence[Write], since_s: float) -> str:

@@ -12,7 +12,16 @@ from chaos.trace.attempts import attempts, running_at
 from chaos.trace.events import Event, Trace
 from chaos.trace.facts import RanOn
 from chaos.trace.provisional import is_provisional_ack, log_position, merge_decisions
-from chaos.trace.sentence import TimedSentence, duration, elapsed, join_names, join_some, pluralise, sentence_at
+from chaos.trace.sentence import (
+    TimedSentence,
+    duration,
+    elapsed,
+    join_names,
+    join_some,
+    pluralise,
+    sentence_at,
+    sentence_during,
+)
 from chaos.trace.writes import write_results, writes
 from scheduler.model.provisional import is_provisional, origin_replica
 
@@ -56,7 +65,7 @@ def _fork(events: list[Event]) -> list[TimedSentence]:
     text += f"{first.number('base')}. It accepted {pluralise(len(edits), 'edit')} and placed "
     nodes = join_names(sorted({event.text("node") for event in places}))
     text += f"{pluralise(len(places), 'attempt')}{f' on {nodes}' if nodes else ''}."
-    narration = [sentence_at(first, text, [first, *edits[:1], *places], rank=1)]
+    narration = [sentence_during([first, *edits[:1], *edits[-1:], *places], text, rank=1)]
     for event in by_action.get("fork", [])[1:]:
         text = f"{replica} was again without a quorum before its merge was complete, and continued provisionally."
         narration.append(sentence_at(event, text, [event]))
@@ -130,7 +139,7 @@ class _Whereabouts(Struct, frozen=True):
 
 
 def _find_whereabouts(trace: Trace, allocation: str, decisions: Sequence[Event]) -> _Whereabouts | None:
-    """Follow the processes of an allocation through a merge. Return None if none of them ran at that time."""
+    """Follow the processes of an allocation through a merge. Return None if none ran then, or that is unknown."""
     merge, history = decisions[0], trace.derive(attempts).get(allocation, [])
     if not (copies := running_at(history, merge)):
         return None
@@ -149,10 +158,12 @@ def _find_whereabouts(trace: Trace, allocation: str, decisions: Sequence[Event])
     surplus = [copy for copy in copies if copy is not kept]
     if not surplus:
         return found
-    if lingering := [copy.node for copy in surplus if copy.ended is None]:
+    if lingering := [copy.node for copy in surplus if copy.ended is None or not copy.certain]:
         return replace(found, after=f"The trace does not show an end of the copy on {join_names(lingering)}.")
     settled = max((copy.ended for copy in surplus if copy.ended), key=lambda event: event.hlc)
-    nodes = tuple(copy.node for copy in running_at(history, settled))
+    if (remaining := running_at(history, settled)) is None:
+        return found
+    nodes = tuple(copy.node for copy in remaining)
     return replace(
         found,
         events=(*found.events, settled),
@@ -172,7 +183,7 @@ def node_refusals(trace: Trace) -> list[TimedSentence]:
     for (node, action, why), events in groups.items():
         names = join_some(sorted({event.text("allocation") for event in events}), SUBJECTS_MAX, ", ")
         verb = "evicted" if action == "evict" else "refused to start"
-        narration.append(sentence_at(events[0], f"{node} {verb} the provisional {names}: {why}.", events))
+        narration.append(sentence_during(events, f"{node} {verb} the provisional {names}: {why}."))
     return narration
 
 

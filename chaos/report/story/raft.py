@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import itertools
-from collections import Counter
 
 from chaos.checkers.harness import absent_voters
 from chaos.trace.events import Event, Incarnation, IncarnationInfo, Trace
 from chaos.trace.facts import Elected
 from chaos.trace.raft_state import Configuration, configuration_of
-from chaos.trace.reachability import phase_at
-from chaos.trace.sentence import TimedSentence, elapsed, join_names, pluralise, sentence_at, wall_time
+from chaos.trace.sentence import TimedSentence, elapsed, join_names, pluralise, sentence_at, sentence_during, wall_time
 from chaos.verdict.causes import leader_losses, leaders, stall_before, timeout_growths, unknown_cause
 
 
@@ -65,109 +63,11 @@ def election_timeouts(trace: Trace) -> list[TimedSentence]:
             f"The election timeout of {nodes} grew from {growth.base_ms} ms to as much as "
             f"{peak.number('timeout_ms')} ms ({peak.n}: {peak.text('why')})."
         )
-        narration.append(sentence_at(peak, text, [peak, *growth.notes]))
+        narration.append(sentence_during([peak, *(note for note in growth.notes if note.hlc < peak.hlc)], text))
         if growth.ended is not None:
             text = f"Every election timeout was back at {growth.base_ms} ms."
             narration.append(sentence_at(growth.ended, text, [growth.ended]))
     return narration
-
-
-def failed_campaigns(trace: Trace) -> list[TimedSentence]:
-    """Describe repeated failed campaigns and how the voters responded."""
-    narration: list[TimedSentence] = []
-    campaigns: dict[Incarnation, Event] = {}
-    for event in trace.kind("role"):
-        incarnation = (event.n, event.inc)
-        if event.get("role") in ("pre-candidate", "candidate"):
-            campaigns.setdefault(incarnation, event)
-        elif (
-            event.text("leader")
-            and (began := campaigns.pop(incarnation, None)) is not None
-            and event.text("leader") != event.n
-        ):
-            narration += _not_elected(trace, began, event)
-    for incarnation, began in campaigns.items():
-        last = next(event for event in reversed(trace.events) if (event.n, event.inc) == incarnation)
-        narration += _not_elected(trace, began, last)
-    return narration
-
-
-def _not_elected(trace: Trace, began: Event, ended: Event) -> list[TimedSentence]:
-    """Describe a failed campaign between two events, grouping the voters by how they responded."""
-    votes = [
-        event
-        for event in trace.derive(_vote_messages)
-        if (event.n, event.inc) == (began.n, began.inc) and began.hlc <= event.hlc <= ended.hlc
-    ]
-    requests = Counter(event.text("to") for event in votes if event.k != "recv")
-    if max(requests.values(), default=0) < 2:
-        return []  # another candidate won before a second try
-    responses = {event.text("fr"): event for event in votes if event.k == "recv"}
-    voters_by_outcome: dict[str, list[str]] = {}
-    for voter in sorted(requests):
-        sent = [event for event in votes if event.k != "recv" and event.text("to") == voter]
-        healed_ms = _untraced_heal_ms(trace, voter, sent)
-        before_heal = [event for event in sent if event.ms < healed_ms]
-        blocked = [event for event in before_heal if not phase_at(trace, event.ms).connected(began.n, voter)]
-        if 2 * len(blocked) > len(sent):  # what got through after the heal does not explain the failure
-            cut_until_ms = min(healed_ms, phase_at(trace, blocked[-1].ms).until_ms)
-            outcome = _silence(trace, voter, blocked, min(ended.ms, cut_until_ms - 1))
-        elif voter in responses:
-            outcome = _vote_outcome(trace, voter, responses[voter])
-        else:
-            outcome = _silence(trace, voter, sent, ended.ms)
-        voters_by_outcome.setdefault(outcome, []).append(voter)
-    outcomes = ", ".join(f"{join_names(voters)} {outcome}" for outcome, voters in voters_by_outcome.items())
-    times = f"{max(requests.values())} times in {elapsed(began, ended)}"
-    text = f"{began.n} requested votes {times} and did not get a majority: {outcomes}."
-    return [sentence_at(ended, text, [began, *responses.values(), ended], rank=-1, topic=f"{began.n}: {outcomes}")]
-
-
-def _untraced_heal_ms(trace: Trace, voter: str, requests: list[Event]) -> int:
-    """Return when a request got through a fault that has no heal event, or else a time after the trace.
-
-    Such a fault seems to last forever, but a response that arrived proves that it had ended.
-    """
-    first = requests[0]
-    for event in trace.derive(_vote_messages):
-        if event.k == "recv" and (event.n, event.text("fr")) == (first.n, voter) and event.hlc > first.hlc:
-            phase = phase_at(trace, event.ms)
-            if not phase.connected(first.n, voter) and any(fault.heal is None for fault in phase.faults):
-                return max(request.ms for request in requests if request.hlc < event.hlc)
-    return trace.events[-1].ms + 1
-
-
-def _silence(trace: Trace, voter: str, requests: list[Event], until_ms: int) -> str:
-    """Say from a voter's own events why a candidate had no response from it by `until_ms`."""
-    first = requests[0]
-    own = [event for event in trace.derive(_voter_messages) if event.n == voter and first.ms <= event.ms <= until_ms]
-    if replies := [event for event in own if event.k != "recv" and event.text("to") == first.n]:
-        is_cut = any(not phase_at(trace, reply.ms).delivers(voter, first.n) for reply in replies)
-        return f"replied but the replies {'were lost' if is_cut else 'did not arrive in time'}"
-    if any(event.k == "recv" and event.text("fr") == first.n for event in own):
-        return "did not respond"
-    return "could not be heard" if trace.may_be_missing(voter, requests[-1].hlc) else "did not receive the requests"
-
-
-def _voter_messages(trace: Trace) -> list[Event]:
-    """Return the received vote requests, and the responses to them."""
-    wanted = (("recv", "vote-request"), ("send", "vote-reply"), ("drop", "vote-reply"))
-    return [event for event in trace.kind("send", "recv", "drop") if (event.k, event.get("type")) in wanted]
-
-
-def _vote_outcome(trace: Trace, voter: str, response: Event) -> str:
-    """Describe a voter's response to a vote request."""
-    if response.get("granted"):
-        return "granted only a pre-vote" if response.get("pre") else "granted it"
-    roles = [event for event in trace.kind("role") if event.n == voter and event.hlc < response.hlc]
-    leader = roles[-1].text("leader") if roles else ""
-    return f"rejected it while following {leader}" if leader not in ("", voter) else "rejected it"
-
-
-def _vote_messages(trace: Trace) -> list[Event]:
-    """Return the vote requests, including those dropped for lack of a connection, and the received responses."""
-    wanted = (("send", "vote-request"), ("drop", "vote-request"), ("recv", "vote-reply"))
-    return [event for event in trace.kind("send", "recv", "drop") if (event.k, event.get("type")) in wanted]
 
 
 def overwritten_entries(trace: Trace) -> list[TimedSentence]:

@@ -39,11 +39,11 @@ def shard_moves(trace: Trace) -> list[TimedSentence]:
             continue
         event, moves = change.event, _moves(trace, change)
         fact = RingChanged(event.t, event.number("epoch"), owners_of(event), moves)
-        topic = f"{_whose(change)}, so jobs are now scheduled by {join_names(fact.owners)}."
+        change_text = f"{_whose(change)}, so jobs are now scheduled by {join_names(fact.owners)}."
         nodes = f"and with it {_describe_moves(moves)}" if moves else "but no node changed its owner"
         cause, cause_facts = _cause(trace, change)
-        text = f"{topic} {_share(event)} of the hash ring moved, {nodes}. Cause: {cause}."
-        narration.append(sentence_at(event, text, [event], topic=topic, facts=[fact, *cause_facts]))
+        text = f"{change_text} {_share(event)} of the hash ring moved, {nodes}. Cause: {cause}."
+        narration.append(sentence_at(event, text, [event], topic=text, facts=[fact, *cause_facts]))
     return narration
 
 
@@ -55,8 +55,13 @@ def change_label(trace: Trace, change: OwnerChange) -> str:
 
 
 def _whose(change: OwnerChange) -> str:
-    parts = [f"{replica} lost its shard" for replica in change.removed]
+    parts = [f"{replica} {_loss_verb(change, replica)} its shard" for replica in change.removed]
     return join_names(parts + [f"{replica} got a shard" for replica in change.added])
+
+
+def _loss_verb(change: OwnerChange, replica: str) -> str:
+    """The leader decides on every change, so nobody takes its own shard from it."""
+    return "gave up" if replica == change.event.text("by") else "lost"
 
 
 def _moves(trace: Trace, change: OwnerChange) -> tuple[OwnerMove, ...]:
@@ -94,15 +99,15 @@ def _obstruction(trace: Trace, event: Event, replica: str) -> Obstructed | None:
     until_ms = since_ms + round(1000 * HEALTHY_POLL_S)
     obstructed = partial(Obstructed, event.number("epoch"), leader, replica)
     for phase in reversed(phases_between(trace, since_ms, until_ms)):
-        if not phase.is_running(replica):
-            return obstructed("down" if replica in phase.down else "paused")
-        if phase.is_running(leader) and not phase.connected(replica, leader):
+        if condition := phase.condition(replica):
+            return obstructed(condition)
+        if not phase.condition(leader) and not phase.connected(replica, leader):
             return obstructed("hear" if phase.delivers(replica, leader) else "reach")
     return None
 
 
 def _describe_obstruction(fact: Obstructed) -> str:
-    if fact.how in ("down", "paused"):
+    if fact.how not in ("reach", "hear"):
         return f"{fact.replica} was {fact.how}"
     return f"{fact.replica} could not {fact.how} the leader {fact.leader}"
 
@@ -123,7 +128,7 @@ def _cause(trace: Trace, change: OwnerChange) -> tuple[str, list[Fact]]:
     other_reasons = [reason for reason in reasons if reason != f"{leader} leads"]
     own_choice = []
     if other_reasons != reasons:
-        own_choice.append(f"the leader {leader} gave up its shard because enough other replicas were live")
+        own_choice.append(f"the leader {leader} needs no shard, because enough other replicas were live")
     if len(obstructions) + len(own_choice) < len(change.removed):
         quoted = "; ".join(other_reasons)
         return "; ".join([f'the leader {leader} recorded "{quoted}"', *own_choice]), facts
@@ -141,7 +146,7 @@ def shard_summary(trace: Trace, since_s: float) -> str:
     told = []
     for position, change in enumerate(changes):
         for replica in change.removed:
-            text = f"{replica} lost its shard to {join_names(owners_of(change.event))}"
+            text = f"{replica} {_loss_verb(change, replica)} its shard to {join_names(owners_of(change.event))}"
             regained = next((later.event for later in changes[position:] if replica in later.added), None)
             told.append(f"{text} for {elapsed(change.event, regained)}" if regained else text)
     return f"{join_some(told, LOSSES_MAX)}." if told else ""

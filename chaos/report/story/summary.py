@@ -12,16 +12,14 @@ from msgspec.structs import replace
 
 from chaos.checkers.client_requests import acknowledged_writes
 from chaos.checkers.runner import check_trace
-from chaos.faults.descriptions import described_faults
 from chaos.history.client_operations import numbered_operations
 from chaos.history.jepsen import Verdict
 from chaos.report.story.availability import side_outages, slow_writes, stranded_followers, write_outages
-from chaos.report.story.faults import faults, network_states
+from chaos.report.story.faults import combined_cut, faults, network_states, observations
 from chaos.report.story.provisional import durable_kind, forks, merges, node_refusals
 from chaos.report.story.raft import (
     election_timeouts,
     elections,
-    failed_campaigns,
     memberships,
     overview,
     overwritten_entries,
@@ -35,6 +33,7 @@ from chaos.report.story.system import NEVER_STARTED, client_outcomes, is_only_ho
 from chaos.report.story.traffic import traffic_story
 from chaos.report.story.users import http_outcomes
 from chaos.report.story.violation import affected_operations
+from chaos.report.story.votes import failed_campaigns
 from chaos.report.story.workloads import (
     exits_by_faults,
     lease_expiries,
@@ -49,8 +48,19 @@ from chaos.trace.clock import never_started, run_clock
 from chaos.trace.events import Event, Trace
 from chaos.trace.facts import Fact
 from chaos.trace.members import system_run
-from chaos.trace.sentence import REFS_MAX, Sentence, TimedSentence, duration, elapsed, sentence_at
+from chaos.trace.sentence import (
+    REFS_MAX,
+    REPEAT_GAP_MS,
+    REPEATS_MIN,
+    Sentence,
+    TimedSentence,
+    duration,
+    elapsed,
+    sentence_at,
+    series,
+)
 from chaos.trace.writes import measured_writes
+from chaos.verdict.causes import faults_begun
 from chaos.verdict.claims import Claim
 
 NARRATORS: tuple[Callable[[Trace], list[TimedSentence]], ...] = (
@@ -64,6 +74,7 @@ NARRATORS: tuple[Callable[[Trace], list[TimedSentence]], ...] = (
     restarts,
     trace_gaps,
     faults,
+    observations,
     network_states,
     relayed_routes,
     election_timeouts,
@@ -84,10 +95,10 @@ NARRATORS: tuple[Callable[[Trace], list[TimedSentence]], ...] = (
     http_outcomes,
     member_changes,
 )
-SYSTEM_NARRATORS = (faults, exits_by_faults, http_outcomes, member_changes)
+SYSTEM_NARRATORS = (faults, observations, exits_by_faults, http_outcomes, member_changes)
 """The narrators that are never background."""
-REPEATS_MIN = 3
-"""An event that repeats this often during a flap is reported once, with a count."""
+RANGE_MS_MIN = 10
+"""Events that are closer together are told as one moment."""
 
 
 def explain_trace(
@@ -118,11 +129,11 @@ def explain_trace(
         entries += about_skerry(write_outcomes(trace, first.hlc, run))
     if system := system_run(trace, run):
         entries += traffic_story(trace, system) + affected_operations(trace, system, history)
-    entries = _fold_repeats(trace, sorted(entries, key=lambda entry: (entry.hlc, entry.rank)))
     if first.ms > trace.events[0].ms:
         text = f"The run began. The {elapsed(trace.events[0], first)} of the trace before it are left out."
-        of_run = [entry for entry in entries if entry.hlc >= first.hlc]
-        entries = about_skerry([sentence_at(first, text, [first])]) + of_run
+        of_run = [entry for entry in entries if max(entry.hlc, entry.until_ms << 16) >= first.hlc]
+        entries = about_skerry([sentence_at(first, text, [first], rank=-2)]) + of_run
+    entries = _fold_repeats(trace, sorted(entries, key=lambda entry: (entry.hlc, entry.rank)))
 
     story = [_timed(entry, zero.ms) for entry in entries]
     if history is not None and history.ok is False:
@@ -137,7 +148,8 @@ def explain_trace(
 
 def stated_facts(trace: Trace) -> list[tuple[Fact, str]]:
     """Return the facts that the story of a whole trace states, each with the text of its sentence."""
-    entries = [entry for narrator in (*NARRATORS, write_outcomes) for entry in narrator(trace)] if trace.events else []
+    narrators = (*NARRATORS, write_outcomes, combined_cut)
+    entries = [entry for narrator in narrators for entry in narrator(trace)] if trace.events else []
     return [(fact, entry.sentence.text) for entry in entries for fact in entry.facts]
 
 
@@ -161,28 +173,36 @@ def _violated_claims(claims: Sequence[Claim], history: Verdict | None) -> list[S
 
 
 def _fold_repeats(trace: Trace, entries: list[TimedSentence]) -> list[TimedSentence]:
-    """Replace the sentences that repeat while links flap with the first one and a count.
+    """Replace each series of sentences with the same `topic` by the first one, a count and their time range."""
 
-    Elections and outages of the whole cluster have no `topic`, so they are all kept.
-    """
-    flaps = [fault for fault in trace.derive(described_faults) if fault.flaps]
-    windows = [(fault.began.hlc, (fault.healed or trace.events[-1]).hlc) for fault in flaps]
-    repeats: dict[tuple[int, str], list[int]] = {}
+    def period_ms(position: int) -> tuple[int, int]:
+        entry = entries[position]
+        return entry.hlc >> 16, max((entry.hlc >> 16) + entry.lasted_ms, entry.until_ms)
+
+    repeats: dict[tuple[str, int], list[int]] = {}
     for position, entry in enumerate(entries):
-        if entry.topic and (starts := [start for start, end in windows if start <= entry.hlc <= end]):
-            repeats.setdefault((starts[0], entry.topic), []).append(position)
+        if entry.topic:
+            repeats.setdefault((entry.topic, faults_begun(trace, entry.hlc >> 16)), []).append(position)
     kept = dict(enumerate(entries))
-    for first, *later in (positions for positions in repeats.values() if len(positions) >= REPEATS_MIN):
+    for first, *later in (group for group in repeats.values() for group in series(group, period_ms, REPEAT_GAP_MS)):
+        if 1 + len(later) < REPEATS_MIN:
+            continue
         longest_ms = max(kept.pop(position).lasted_ms for position in later)
-        text = f"{entries[first].sentence.text} This happened {len(later)} more times while the links flapped"
+        text = f"{entries[first].sentence.text} This happened {len(later)} more times"
         text += f", for up to {duration(longest_ms)}." if longest_ms else "."
-        kept[first] = replace(entries[first], sentence=replace(entries[first].sentence, text=text))
+        sentence = replace(entries[first].sentence, text=text)
+        kept[first] = replace(entries[first], sentence=sentence, until_ms=period_ms(later[-1])[1])
     return list(kept.values())
 
 
 def _timed(entry: TimedSentence, zero_ms: int) -> Sentence:
     unix_ms = entry.hlc >> 16  # the low 16 bits of a hybrid clock are its counter
-    return replace(entry.sentence, offset_s=(unix_ms - zero_ms) / 1000, at_s=unix_ms / 1000)
+    sentence = replace(entry.sentence, offset_s=(unix_ms - zero_ms) / 1000, at_s=unix_ms / 1000)
+    if entry.until_ms - unix_ms < RANGE_MS_MIN:
+        return sentence
+    until_s = (entry.until_ms - zero_ms) / 1000
+    text = f"From {sentence.offset_s:.3f} s to {until_s:.3f} s: {sentence.text}"
+    return replace(sentence, text=text, until_offset_s=until_s)
 
 
 def _violated_invariants(trace: Trace) -> list[TimedSentence]:

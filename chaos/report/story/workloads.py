@@ -3,32 +3,51 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Iterable
 from itertools import starmap
 from signal import Signals
 
-from chaos.checkers.agent_processes import may_overlap
+from msgspec.structs import replace
+
+from chaos.checkers.agent_processes import attempt_of, may_overlap
 from chaos.trace.attempts import (
     Attempt,
+    all_attempts,
     gap_ms,
     has_moved,
+    may_have_overlapped,
     overlap_candidates,
     overlap_ms,
+    overlapped_while_frozen,
     placed_attempts,
     relocations,
 )
 from chaos.trace.events import Event, Trace
-from chaos.trace.facts import Acknowledged, Replaced
-from chaos.trace.faults import ROUNDING_S, fault_intervals
+from chaos.trace.facts import Acknowledged, Ended, Placed, Replaced
+from chaos.trace.faults import ROUNDING_S
 from chaos.trace.members import member_name, member_starts
 from chaos.trace.nodes import node_changes
+from chaos.trace.observed import notable_faults
 from chaos.trace.provisional import is_provisional_ack
-from chaos.trace.sentence import TimedSentence, duration, elapsed, join_names, join_some, pluralise, sentence_at
+from chaos.trace.sentence import (
+    TimedSentence,
+    duration,
+    elapsed,
+    join_names,
+    join_some,
+    pluralise,
+    sentence_at,
+    sentence_during,
+    series,
+)
 from chaos.trace.writes import write_results, writes
 from scheduler.model.provisional import is_provisional
 
 EXIT_REASONS = {"lease": "the node's lease expired", "timeout": "the deadline was exceeded"}
 """Descriptions of the exit reasons that are not self-explanatory."""
 NODES_MAX = 5
+QUIET_MS = 10_000
+"""A job's placements, exits or moves share a sentence, unless there is a longer break between them."""
 SIGNAL_NAMES = {signal.value: signal.name for signal in Signals}
 
 
@@ -45,6 +64,10 @@ def _job_label_of(trace: Trace, allocation: str) -> str:
 def _runs(trace: Trace) -> set[str]:
     """Return the IDs of the runs that generated load."""
     return {note.text("run") for note in trace.kind("note") if note.text("run")}
+
+
+def _episodes(events: Iterable[Event]) -> list[list[Event]]:
+    return series(events, lambda event: (event.ms, event.ms), QUIET_MS)
 
 
 def write_outcomes(trace: Trace, since_hlc: int = 0, run: str = "") -> list[TimedSentence]:
@@ -107,41 +130,41 @@ def moves(trace: Trace) -> list[TimedSentence]:
 def placements(trace: Trace) -> list[TimedSentence]:
     """Describe the placements of each job, and the rejected placements by reason."""
     narration: list[TimedSentence] = []
-    bound: dict[str, dict[tuple[int, str], Event]] = {}
+    bound: dict[tuple[str, bool], dict[tuple[int, str], Event]] = {}
     rejected: dict[str, dict[tuple[int, str], Event]] = {}
     for event in trace.kind("place"):
         key = (event.number("index"), f"{event.text('allocation')}@{event.number('attempt')}")
         if is_provisional(event.number("epoch")):
             continue  # a merge adopts an attempt that `forks` has told of, and that is already running
         if event.get("do") == "bind":
-            bound.setdefault(_job_label(trace, event.text("job")), {}).setdefault(key, event)
+            group = _job_label(trace, event.text("job")), event.number("attempt") > 1
+            bound.setdefault(group, {}).setdefault(key, event)
         elif event.get("do") == "refuse":
             rejected.setdefault(event.text("why"), {}).setdefault(key, event)
-    for job, found in bound.items():
-        events = sorted(found.values(), key=lambda e: (e.number("index"), e.hlc))
-        first, last = events[0], events[-1]
-        where = Counter(e.text("node") for e in events)
-        if len(events) == 1:
-            text = f"{first.text('allocation')} was placed on {first.text('node')} at index {first.number('index')}"
-            text += (
-                f" by {first.text('by')} ({first.text('why')})." if first.text("why") else f" by {first.text('by')}."
-            )
-        else:
-            spread = join_names([f"{node} ({count})" for node, count in sorted(where.items())])
-            again = sum(1 for e in events if e.number("attempt") > 1)
-            low, high = first.number("index"), last.number("index")
-            when = f"at index {low}" if low == high else f"between index {low} and {high}"
-            restarted = f"; {pluralise(again, 'replacement')} among them" if again else ""
-            text = f"{len(events)} attempts of {job} were placed {when}: {spread}{restarted}."
-        narration.append(sentence_at(first, text, events))
+    for (job, is_replacement), found in bound.items():
+        narration += [_placed(job, events, is_replacement=is_replacement) for events in _episodes(found.values())]
     for why, found in rejected.items():
-        events = list(found.values())
-        text = (
-            f"{pluralise(len(events), 'placement')} {'was' if len(events) == 1 else 'were'} "
-            f"rejected when applied: {why}."
-        )
-        narration.append(sentence_at(events[0], text, events))
+        for events in _episodes(found.values()):
+            text = f"{pluralise(len(events), 'placement was', 'placements were')} rejected when applied: {why}."
+            narration.append(sentence_during(events, text, topic=text))
     return narration
+
+
+def _placed(job: str, events: list[Event], *, is_replacement: bool) -> TimedSentence:
+    first = events[0]
+    low, high = min(event.number("index") for event in events), max(event.number("index") for event in events)
+    if len(events) == 1:
+        text = f"{first.text('allocation')} was placed on {first.text('node')} at index {low} by {first.text('by')}"
+        text += f" ({first.text('why')})." if first.text("why") else "."
+    else:
+        where = Counter(event.text("node") for event in events)
+        spread = join_names([f"{node} ({count})" for node, count in sorted(where.items())])
+        when = f"at index {low}" if low == high else f"between index {low} and {high}"
+        text = (
+            f"{len(events)} {'replacements' if is_replacement else 'attempts'} of {job} were placed {when}: {spread}."
+        )
+    told = sentence_during(events, text)
+    return replace(told, facts=(Placed(*told.period_s, tuple(map(attempt_of, events))),))
 
 
 def workloads(trace: Trace) -> list[TimedSentence]:
@@ -159,15 +182,13 @@ def workloads(trace: Trace) -> list[TimedSentence]:
     for (node, _, job), events in adoptions.items():
         event = events[0]
         if len(events) > 1:
-            narration.append(
-                sentence_at(event, f"The agent of {node} adopted {len(events)} attempts of {job}.", events)
-            )
+            narration.append(sentence_during(events, f"The agent of {node} adopted {len(events)} attempts of {job}."))
             continue
         start = starts.get((event.text("allocation"), event.number("epoch")))
         since = f", running for {elapsed(start, event)} by then" if start is not None else ""
         text = f"The agent of {event.n} adopted {event.text('allocation')} (pid {event.get('pid')}){since}."
         narration.append(sentence_at(event, text, [start, event] if start is not None else [event]))
-    return narration + _exits(trace) + _restarts(trace)
+    return narration + _exits(trace) + _found_dead(trace) + _restarts(trace)
 
 
 def _restarts(trace: Trace) -> list[TimedSentence]:
@@ -182,7 +203,7 @@ def _restarts(trace: Trace) -> list[TimedSentence]:
         events = list(runs.values())
         nodes = join_names(sorted({event.n for event in events}))
         text = f"{nodes} restarted containers of {job} in place {pluralise(len(events), 'time')}."
-        narration.append(sentence_at(events[-1], text, events))
+        narration.append(sentence_during(events, text))
     return narration
 
 
@@ -200,7 +221,7 @@ def _ooms(trace: Trace) -> list[TimedSentence]:
     kills: dict[str, dict[tuple[str, int, int], Event]] = {}
     starts = [event for event in trace.kind("run") if event.get("do") == "start"]
     for event in trace.kind("run"):
-        if _is_oom(event):
+        if _is_oom(event) and not event.has("found_dead"):
             kills.setdefault(event.text("allocation"), {}).setdefault(_run_of(event), event)
     narration: list[TimedSentence] = []
     for allocation, found in kills.items():
@@ -213,7 +234,7 @@ def _ooms(trace: Trace) -> list[TimedSentence]:
         if again:
             what = "it restarted" if again[0].has("restarts") else f"attempt {again[0].number('attempt')} started"
             text += f"; {what} {elapsed(first, again[0])} after the first kill"
-        narration.append(sentence_at(first, text + ".", [*events, *again[:1]]))
+        narration.append(replace(sentence_at(first, text + ".", [*events, *again[:1]]), until_ms=events[-1].ms))
     return narration
 
 
@@ -221,7 +242,7 @@ def _exits(trace: Trace) -> list[TimedSentence]:
     """Describe exits, with one sentence per job and reason. `exits_by_faults` tells the others."""
     ends: dict[tuple[str, str], dict[tuple[str, int, int], Event]] = {}
     for event in trace.kind("run"):
-        if event.get("do") != "exit" or _is_oom(event):
+        if event.get("do") != "exit" or _is_oom(event) or event.has("found_dead"):
             continue
         result = event.mapping("exit")
         reason = str(result.get("reason") or "unknown")
@@ -234,19 +255,36 @@ def _exits(trace: Trace) -> list[TimedSentence]:
         ends.setdefault((job, reason), {}).setdefault(_run_of(event), event)
     narration: list[TimedSentence] = []
     for (job, reason), found in ends.items():
-        events = list(found.values())
-        if reason == "killed":
-            continue
-        unit = "run" if any(event.has("awaits_restart") for event in events) else "attempt"
-        text = f"{pluralise(len(events), unit)} of {job} ended: {reason}."
-        narration.append(sentence_at(events[-1], text, events))
+        for events in _episodes(found.values()) if reason != "killed" else ():
+            unit = "run" if any(event.has("awaits_restart") for event in events) else "attempt"
+            text = f"{pluralise(len(events), unit)} of {job} ended: {reason}."
+            told = sentence_during(events, text, topic=text)
+            told = replace(told, hlc=min(event.hlc - (event.typed("late_ms", int) << 16) for event in events))
+            narration.append(replace(told, facts=(Ended(*told.period_s, tuple(map(attempt_of, events))),)))
+    return narration
+
+
+def _found_dead(trace: Trace) -> list[TimedSentence]:
+    """Describe the exits that no sandboxer saw, whose times are only bounds."""
+    last_seen_ms = {attempt.ended: attempt.end_ms for attempt in all_attempts(trace)}
+    groups: dict[tuple[str, str, str], list[Event]] = {}
+    for event in distinct_exits(trace):
+        if event.has("found_dead"):
+            groups.setdefault((event.n, event.inc, _job_label_of(trace, event.text("allocation"))), []).append(event)
+    narration = []
+    for (node, _, job), events in groups.items():
+        text = f"{node} found that {pluralise(len(events), 'attempt')} of {job} had ended while its sandboxer was down"
+        since_ms = min(last_seen_ms.get(event, 0) for event in events)
+        text += f", at an unknown time in the last {duration(events[-1].ms - since_ms)}." if since_ms else "."
+        fact = Ended(since_ms / 1000, events[-1].t, tuple(map(attempt_of, events)))
+        narration.append(sentence_at(events[-1], text, events, facts=[fact]))
     return narration
 
 
 def exits_by_faults(trace: Trace) -> list[TimedSentence]:
     """Describe each exit that a fault caused. Only the exit status tells a graceful `restart` from a `kill`."""
     events = (event for event in distinct_exits(trace) if event.mapping("exit").get("reason") == "killed")
-    return [sentence_at(event, f"{describe_exit(event)}.", [event]) for event in events]
+    return [sentence_at(event, f"{describe_exit(event)}.", [event]) for event in events if not event.has("found_dead")]
 
 
 def distinct_exits(trace: Trace) -> list[Event]:
@@ -311,14 +349,18 @@ def replacements(trace: Trace) -> list[TimedSentence]:
     for older, newer in trace.derive(relocations):
         key = (older.node, _job_label_of(trace, older.allocation), has_moved(older, newer))
         groups.setdefault(key, []).append((older, newer))
-    return [_replacement(node, job, pairs, is_move=is_move) for (node, job, is_move), pairs in groups.items()]
+    return [
+        _replacement(trace, node, job, episode, is_move=is_move)
+        for (node, job, is_move), pairs in groups.items()
+        for episode in series(pairs, lambda pair: (pair[1].start_ms, pair[1].start_ms), QUIET_MS)
+    ]
 
 
 def workload_summary(trace: Trace, since_s: float) -> str:
     """Summarise placements, lost nodes and double runs since a Unix time. Return "" for a cluster without nodes."""
     if not trace.kind("node", "place", "run"):
         return ""
-    faults = [interval for interval in trace.derive(fault_intervals) if interval.fault.t >= since_s]
+    faults = [interval for interval in notable_faults(trace) if interval.fault.t >= since_s]
 
     def is_within_a_fault(first: Event, last: Event) -> bool:
         return any(fault.lasts_through(first.t - ROUNDING_S, last.t) for fault in faults)
@@ -338,11 +380,11 @@ def workload_summary(trace: Trace, since_s: float) -> str:
 
 def _other_double_runs(trace: Trace, since_s: float) -> str:
     """Summarise the double runs that `disruption` leaves out, such as those of a fork. Return "" without any."""
-    told = [pair for pair in _relocations_from_lost_nodes(trace, since_s) if _known_overlap_ms(*pair)]
+    told = [pair for pair in _relocations_from_lost_nodes(trace, since_s) if overlap_ms(*pair)]
     others = [
         (older, newer)
         for older, newer in trace.derive(overlap_candidates)
-        if newer.started.t >= since_s and _known_overlap_ms(older, newer) and (older, newer) not in told
+        if newer.started.t >= since_s and overlap_ms(older, newer) and (older, newer) not in told
     ]
     if not others:
         return ""
@@ -384,13 +426,9 @@ def _count_allocations(pairs: list[tuple[Attempt, Attempt]]) -> str:
     return pluralise(len({older.allocation for older, _ in pairs}), "allocation")
 
 
-def _known_overlap_ms(older: Attempt, newer: Attempt) -> int:
-    return overlap_ms(older, newer) if older.certain and newer.certain else 0
-
-
 def _describe_moved(trace: Trace, moved: list[tuple[Attempt, Attempt]]) -> str:
     """Count the pairs of an attempt and its replacement, with the longest time that neither ran, or that both ran."""
-    longest_gap_ms = max(gap_ms(older, newer) or 0 for older, newer in moved)
+    longest_gap_ms = max(newer.start_ms - older.end_ms for older, newer in moved)
     text = f"{_count_allocations(moved)} moved"
     if longest_gap_ms > 0:
         text += f", after up to {duration(longest_gap_ms)} without running"
@@ -398,12 +436,19 @@ def _describe_moved(trace: Trace, moved: list[tuple[Attempt, Attempt]]) -> str:
 
 
 def _describe_overlap(trace: Trace, pairs: list[tuple[Attempt, Attempt]], conjunction: str) -> str:
-    overlapping = [pair for pair in pairs if _known_overlap_ms(*pair)]
-    return f", {conjunction} {_describe_double_runs(trace, overlapping)}" if overlapping else ""
+    overlapping = [pair for pair in pairs if overlap_ms(*pair)]
+    text = f", {conjunction} {_describe_double_runs(trace, overlapping)}" if overlapping else ""
+    if undecided := [pair for pair in pairs if may_have_overlapped(*pair)]:
+        text += f"; for {_count_allocations(undecided)}, the trace does not show when the old copy ended"
+    return text
 
 
 def _describe_double_runs(trace: Trace, overlapping: list[tuple[Attempt, Attempt]]) -> str:
-    text = f"ran twice for up to {duration(max(starmap(overlap_ms, overlapping)))}"
+    # The workloads of a frozen sandboxer may be frozen too, as under `docker pause`.
+    running = [pair for pair in overlapping if not overlapped_while_frozen(trace, *pair)]
+    if not running:
+        return f"had an old copy on a frozen node for {_longest_overlap(overlapping)}"
+    text = f"ran twice for {_longest_overlap(running)}"
     if not all(may_overlap(trace, older, newer) for older, newer in overlapping):
         return text
     # Two copies at once look like a violation, so say when the job has accepted that.
@@ -414,21 +459,41 @@ def _describe_double_runs(trace: Trace, overlapping: list[tuple[Attempt, Attempt
     return f"{text}, which the job's policy allows"
 
 
-def _replacement(node: str, job: str, pairs: list[tuple[Attempt, Attempt]], *, is_move: bool) -> TimedSentence:
-    first, last = pairs[0][1].started, pairs[-1][1].started
+def _longest_overlap(pairs: list[tuple[Attempt, Attempt]]) -> str:
+    longest = duration(max(starmap(overlap_ms, pairs)))
+    if not all(older.certain and newer.certain for older, newer in pairs):
+        return f"{longest} or longer"
+    return f"up to {longest}"
+
+
+def _replacement(
+    trace: Trace, node: str, job: str, pairs: list[tuple[Attempt, Attempt]], *, is_move: bool
+) -> TimedSentence:
     names = ", ".join(sorted({newer.node for _, newer in pairs}))
     text = f"{_count_allocations(pairs)} of {job} "
     text += f"moved from {node} to {names}" if is_move else f"kept running on {node}, but got a second copy on {names}"
-    if len(pairs) > 1 and last.ms - first.ms >= 1:
-        text += f" (started within {elapsed(first, last)})"
     gaps = [gap for older, newer in pairs if (gap := gap_ms(older, newer)) is not None]
-    if overlap := max(starmap(_known_overlap_ms, pairs)):
-        text += f"; both ran at once for {'up to ' if len(pairs) > 1 else ''}{duration(overlap)}"
-    elif gaps and min(gaps) >= 0:
+    if overlapping := [pair for pair in pairs if overlap_ms(*pair)]:
+        is_frozen = all(overlapped_while_frozen(trace, *pair) for pair in overlapping)
+        overlap = f"both existed at once, while {node} was frozen," if is_frozen else "both ran at once"
+        length = _longest_overlap(overlapping)
+        text += f"; {overlap} for {length if len(pairs) > 1 else length.removeprefix('up to ')}"
+    elif len(gaps) < len(pairs):
+        text += "; the trace does not show whether the old process had ended by then"
+    elif min(gaps) >= 0:
         text += f", at least {min(gaps)} ms after the old process exited"
-    refs = [event for older, newer in pairs for event in (older.ended or older.started, newer.started)]
     facts = [
-        Replaced(newer.started.t, older.allocation, node, newer.node, is_move, _known_overlap_ms(older, newer))
+        Replaced(
+            newer.started.t,
+            older.allocation,
+            node,
+            newer.node,
+            is_move,
+            overlap_ms(older, newer),
+            is_bound=not (older.certain and newer.certain),
+        )
         for older, newer in pairs
     ]
-    return sentence_at(first, f"{text}.", refs, rank=1, facts=facts)
+    refs = [event for older, newer in pairs for event in (older.ended or older.started, newer.started)]
+    told = sentence_at(pairs[0][1].started, f"{text}.", refs, rank=1, facts=facts)
+    return replace(told, until_ms=pairs[-1][1].start_ms)

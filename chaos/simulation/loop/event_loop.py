@@ -215,6 +215,7 @@ class SimLoop(asyncio.BaseEventLoop):
         self._choose = chooser(policy, rng or Random(0))  # noqa: S311  deterministic on purpose
         self._timers: list[tuple[int, int, SimHandle]] = []
         self._timers_max = COMPACT_AT
+        self._observer: tuple[int, Callable[[], None]] | None = None
         self._sequence = itertools.count().__next__
         self._clock_resolution = 1e-9
         self.destroyed = False
@@ -316,6 +317,13 @@ class SimLoop(asyncio.BaseEventLoop):
         heapq.heappush(self._timers, (when_ns, self._sequence(), timer))
         return timer
 
+    def observe_every(self, period_ns: int, observe: Callable[[], None]) -> None:
+        """Call `observe` whenever the true time reaches a multiple of `period_ns`, instead of an earlier observer.
+
+        Unlike a timer, this is no step, so it leaves the order of all callbacks unchanged. It must schedule nothing.
+        """
+        self._observer = period_ns, observe
+
     async def sleep_until(self, when_ns: int) -> None:
         """Sleep until a true time."""
         if when_ns <= self.now:
@@ -343,6 +351,7 @@ class SimLoop(asyncio.BaseEventLoop):
                 task.discard()
         self._ready.clear()
         self._timers.clear()
+        self._observer = None
         self.failures.clear()
         self.close()
 
@@ -405,12 +414,20 @@ class SimLoop(asyncio.BaseEventLoop):
                 _set_aside(timer)
                 continue
             if when_ns > self.now:
-                self.now = when_ns
+                self._pass_time(when_ns)
             self._push(timer)
             while timers and timers[0][0] <= self.now:
                 self._push(heapq.heappop(timers)[2])
             return
         raise Deadlock(self.now, waiting_tasks(self))
+
+    def _pass_time(self, until_ns: int) -> None:
+        if self._observer is not None:
+            period_ns, observe = self._observer
+            while (next_ns := self.now - self.now % period_ns + period_ns) <= until_ns:
+                self.now = next_ns
+                observe()
+        self.now = until_ns
 
     def _compact(self) -> None:
         self._timers = [entry for entry in self._timers if not entry[2]._cancelled]

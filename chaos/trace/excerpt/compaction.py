@@ -17,7 +17,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from chaos.trace.events import Event, Incarnation, Trace
-from chaos.trace.faults import fault_intervals
+from chaos.trace.faults import injected_faults
 from chaos.trace.raft_state import STATE_REPLACED
 from cluster.trace_codes import NoteCode
 from cluster.trace_events import KINDS
@@ -31,7 +31,7 @@ _APPLIED: Final = frozenset(kind for kind, declaration in KINDS.items() if issub
 _OF_ONE_RUN: Final = frozenset({"output", "assertion", "operation", "member", "http", "admin", "test-step"})
 _OF_JOB: Final = frozenset({"run", "secret", "mount", "provisional", "version", "autoscale-input"})
 _TRANSIENT: Final = _OF_ONE_RUN | {"drop", "conn", "inv", *(kind for kind in KINDS if kind.startswith("gateway."))}
-_SUPERSEDED: Final = frozenset({"meta", "note", "store", "role", "vote", "digest", "lease", "path", "clock"})
+_SUPERSEDED: Final = frozenset({"meta", "note", "store", "role", "vote", "digest", "lease", "path", "clock", "process"})
 _ELECTION_MESSAGES: Final = ("vote-request", "vote-reply", "timeout-now")
 
 
@@ -308,8 +308,10 @@ class _Past:
                 return is_of_kept_replica and event.text("op") in STATE_REPLACED
             case "op":  # the model of a lock must start from its first operation
                 return event.text("id") in self._open_requests or event.text("op") in ("acquire", "release")
-            case "fault" | "heal":
+            case "fault" | "heal" | "applied-fault" | "applied-heal":
                 return event.text("id") in self._faults
+            case "faults-reset":
+                return bool(self._faults)
             case "lock" if event.has("index"):
                 return is_of_kept_replica
             case kind if kind in _APPLIED:
@@ -322,9 +324,9 @@ class _Past:
 def _lasting_faults(trace: Trace, cut_hlc: int, is_checkpoint: bool) -> set[str]:
     """Return the IDs of the faults that were healed after the cut, or that explain later events even so."""
     lasting = set()
-    for fault in trace.derive(fault_intervals):
-        # A power loss is the only record that processes ended, and a wrong clock voids the leases that it timed.
-        has_aftereffects = fault.node_effect.powered_off or fault.node_effect.frozen or fault.skews_clock
+    for fault in trace.derive(injected_faults):
+        # A freeze or a wrong clock voids the leases that it timed.
+        has_aftereffects = fault.node_effect.frozen or fault.skews_clock
         # A run does not start under another client's fault, so a heal that is still missing then was lost.
         is_active = is_checkpoint if fault.heal is None else fault.heal.hlc >= cut_hlc
         if has_aftereffects or is_active:
@@ -341,6 +343,8 @@ def _state_key(event: Event) -> Hashable | None:
             return ()
         case "meta" if event.n != "client":
             return event.text("process")
+        case "process":
+            return event.text("name")
         case "lease":
             return event.text("do"), event.text("node")
         case "path":

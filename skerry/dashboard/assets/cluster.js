@@ -3,7 +3,7 @@
 import { api } from './api.js';
 import { loadChart } from './chart.js';
 import { h } from './dom.js';
-import { effectOn, halted, injected } from './effects.js';
+import { effectOn, halted, injected, observed } from './effects.js';
 import { delayInput, faultButton, faultList, inject, linkInspector, number, Selection } from './faults.js';
 import { effectTag, hashRing, nodeState, relayedPaths, replicaState, reportedState, topology } from './topology.js';
 import {
@@ -162,7 +162,9 @@ function inspector(state) {
   const unless = state.locked ||
     (!process
       ? 'This process cannot be controlled from here.'
-      : process === 'stopped' && 'This process is not running.');
+      : process === 'unresponsive'
+      ? 'Its supervisor does not respond.'
+      : ['stopped', 'exited'].includes(process) && 'This process is not running.');
   return card(
     `${replica ? 'Replica' : 'Node'} ${selected.id}`,
     [
@@ -287,11 +289,11 @@ function routes(state) {
 }
 
 /**
- * What has been injected, beside what the cluster has noticed. The second can take a whole lease to follow the first.
+ * What has been injected or only observed, beside what the cluster has noticed, which can take a whole lease.
  * @param {Api.DashboardState} state
  */
 function comparison(state) {
-  const faults = injected(state);
+  const [faults, seen] = [injected(state), observed(state)];
   const troubled = state.nodes.map((node) => [node.id, reportedState(node)]).filter(([, word]) => word !== 'ready').map(
     (each) => each.join(' '),
   );
@@ -305,6 +307,7 @@ function comparison(state) {
       h('dt', 'Injected'),
       h('dd', { title: faults.join('; ') }, faults.join('; ') || (state.chaos_error ? 'unknown' : 'nothing')),
     ),
+    seen.length > 0 && h('div.warn', h('dt', 'Observed, not injected'), h('dd', seen.join('; '))),
     h(
       'div',
       { class: isCurrent ? tone(state.status.health) : 'plain' },
@@ -346,7 +349,7 @@ export const clusterPage = {
           Work: plural(allocations, 'allocation'),
         }),
       ),
-      state.chaos_error && h('p.notice.warn', `The state of links and processes is unknown: ${state.chaos_error}`),
+      state.chaos_error && h('p.notice.warn', `Some faults may not be shown: ${state.chaos_error}`),
       h(
         'div.columns.wide',
         card(

@@ -1,7 +1,7 @@
 // The faults in effect, in words. They come from the proxy and the supervisors, so they are known before the cluster
 // notices them.
 
-import { plural } from './widgets.js';
+import { plural, seconds } from './widgets.js';
 
 const BLOCKING = ['cut', 'reset'];
 const severe = (label, fields) => ({ label, fields, mark: '✕', tone: 'bad' });
@@ -39,7 +39,10 @@ export function impairment({ links }, from, to) {
 }
 
 export const isBlocked = (link) => Boolean(link?.cut || link?.reset);
+/** Return the word for a process that an injected fault keeps from running. */
 export const halted = (process) => ({ paused: 'paused', stopped: 'killed' })[process];
+/** Return the word for a process that is out of order, although no fault was injected into it. */
+export const absent = (process) => ({ exited: 'exited', unresponsive: 'no response' })[process];
 
 /** Describe a link's impairment in a few words. */
 export function describeLink(link) {
@@ -106,6 +109,23 @@ export function effectOn(state, { id, process }) {
     return state.nodes.every((node) => isBlocked(impairment(state, node.id, id))) ? effect : EFFECTS.minority;
   }
   return effect ?? (isInMinority(state, id, replicas) ? EFFECTS.minority : machineEffect(state, id));
+}
+
+/**
+ * List what is wrong without having been injected: first what lasts, and then what the processes recorded last.
+ * @param {Api.DashboardState} state
+ */
+export function observed(state) {
+  const isSilent = (member) => member.responding === false && member.role && !halted(member.process);
+  const lasting = [...state.replicas, ...state.nodes]
+    .map((member) => [member.id, absent(member.process) ?? (isSilent(member) && 'no response')])
+    .filter(([, word]) => word);
+  const [latest, ...earlier] = state.observed;
+  return [
+    ...lasting.map(([id, word]) => `${id}: ${word}`),
+    latest && `${latest.text} (${seconds(Math.max(0, state.time_s - latest.ended_s))} ago)`,
+    earlier.length && `${earlier.length} earlier in the trace`,
+  ].filter(Boolean);
 }
 
 /**

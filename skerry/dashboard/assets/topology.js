@@ -2,7 +2,7 @@
 // A shape's text is what the cluster reports. Its tag and outline are what has been injected.
 
 import { h } from './dom.js';
-import { describeLink, effectOn, EFFECTS, halted, impairment, isBlocked, linksEffect } from './effects.js';
+import { absent, describeLink, effectOn, EFFECTS, halted, impairment, isBlocked, linksEffect } from './effects.js';
 import { badge, empty, isPhone, nodeCount, plural, seconds, table, tone } from './widgets.js';
 
 const RADIUS = 52;
@@ -19,13 +19,15 @@ const GRID_STEPS = { ArrowUp: [-1, 0], ArrowDown: [1, 0], ArrowLeft: [0, -1], Ar
 export const shortName = (id) => id.split('/').pop();
 
 const linkTone = (link) => (!link ? 'plain' : isBlocked(link) ? 'bad' : 'warn');
+const absence = (label) => ({ label, fields: [], mark: '?', tone: 'warn' });
 const effectText = (effect) => `${effect.mark} ${effect.label}`;
 export const effectTag = (effect) => effect && h('span.tag', { class: effect.tone }, effectText(effect));
-export const replicaState = (replica) => halted(replica.process) ?? (replica.responding ? replica.role : 'no response');
+export const replicaState = (replica) =>
+  halted(replica.process) ?? (replica.responding ? replica.role : absent(replica.process) ?? 'no response');
 const ownState = (node) => (node.failing_check && node.state === 'ready' ? 'unhealthy' : node.state);
 export const reportedState = (node) =>
   node.provisional ? 'provisional' : node.connected || node.state === 'lost' ? ownState(node) : 'disconnected';
-export const nodeState = (node) => halted(node.process) ?? reportedState(node);
+export const nodeState = (node) => halted(node.process) ?? absent(node.process) ?? reportedState(node);
 
 /**
  * Describe how one replica reaches another, as it reports it.
@@ -349,7 +351,8 @@ export function topology(state, selected, select) {
 
   function replicaShape(replica) {
     const { id, responding, role, report, lag, age_s: ageS } = replica;
-    const [word, effect] = [replicaState(replica), effectOn(state, replica)];
+    const word = replicaState(replica);
+    const effect = effectOn(state, replica) ?? (role && !responding ? absence(word) : null);
     const lastKnown = role ? [`was ${role.replace('pre-', '')}`, `${seconds(ageS)} ago`] : ['no response', ''];
     const lines = responding
       ? [role, `term ${report?.term ?? '–'}${lag ? `, lag ${lag > 999 ? `${Math.round(lag / 1000)}k` : lag}` : ''}`]
@@ -368,7 +371,8 @@ export function topology(state, selected, select) {
   }
 
   function nodeShape(node) {
-    const [word, effect] = [reportedState(node), effectOn(state, node)];
+    const word = reportedState(node);
+    const effect = effectOn(state, node) ?? (absent(node.process) ? absence(absent(node.process)) : null);
     const report = state.stale_s !== null
       ? `was ${word}`
       : word !== 'ready'

@@ -238,3 +238,20 @@ async def test_pages_fit_a_phone_and_a_tap_brings_the_controls_into_view(browser
             await page.click(f"nav >> text={name}")
             await page.wait_for_selector(f"h1:has-text('{name}')")
             assert await page.evaluate(fits), name
+
+
+async def test_process_that_nobody_killed_is_observed_and_not_listed_as_injected(browser, tmp_path):
+    cluster = FakeCluster(tmp_path)
+    async with opened(browser, cluster) as page:
+        cluster.processes |= {"n3": "unresponsive", "a1": "exited"}
+        await wait_for_script(page, f"{drawn('? no response')} && {drawn('? exited')}")
+        assert await page.locator(".comparison dt").all_inner_texts() == [
+            "Injected",
+            "Observed, not injected",
+            "The cluster reports",
+        ]
+        assert (await page.locator(".comparison dd").all_inner_texts())[:2] == [
+            "nothing",
+            "n3: no response; a1: exited",
+        ]
+        assert "killed" not in await page.locator("main").inner_text()

@@ -3,7 +3,18 @@
 import { $, element } from './dom.js';
 import { affectedMark, assertionMark, FAULT_LANE_COLOURS, restartMark, SYSTEM_OP_COLOURS } from './paint_members.js';
 import { gapBox, PACKET_STYLES } from './paint_packets.js';
-import { BAD, CLASS_COLOURS, CLASS_LABELS, INK, OP_COLOURS, RUN_COLOURS, SIDES, termColour } from './palette.js';
+import {
+  BAD,
+  CLASS_COLOURS,
+  CLASS_LABELS,
+  INK,
+  OBSERVED,
+  OBSERVED_STATES,
+  OP_COLOURS,
+  RUN_COLOURS,
+  SIDES,
+  termColour,
+} from './palette.js';
 import { duration } from './text.js';
 
 /** @import { Run } from './data.js' */
@@ -179,6 +190,10 @@ function legendEntries(run) {
       }
       g.stroke();
     }]);
+  }
+  const absences = Array.from({ length: run.absences.count }, (_, b) => run.absences.what(b));
+  if (absences.some((what) => what in OBSERVED_STATES)) {
+    found.push(['observed fault', box(`${OBSERVED}59`, 0, 12)]);
   }
   if (run.bands.some((band) => band.sides.length)) {
     found.push(['sides of a partition', (g) => {

@@ -1,7 +1,7 @@
 // The state at the cursor: the reachability matrix and the end of each replica's log.
 
 import { $, element } from './dom.js';
-import { TERMS } from './palette.js';
+import { OBSERVED_STATES, TERMS } from './palette.js';
 import { lastUpTo } from './sorted.js';
 
 /** @import { Run } from './data.js' */
@@ -98,7 +98,7 @@ export class Moment {
       if (roles.lane[b] === lane) text = roles.number[b] ? `${roles.what(b)} ${roles.number[b]}` : roles.what(b);
     });
     absences.within(us, us + 0.5, (b) => {
-      if (absences.lane[b] === lane) text = absences.what(b) === 'pause' ? 'paused' : 'down';
+      if (absences.lane[b] === lane) text = { ...OBSERVED_STATES, pause: 'paused' }[absences.what(b)] ?? 'down';
     });
     return text;
   }

@@ -3,7 +3,7 @@
 import { paintLanes, paintMarks, paintRoleNames } from './paint_lanes.js';
 import { nameMemberRows, paintSystem } from './paint_members.js';
 import { paintMessages } from './paint_messages.js';
-import { BAD, FONT, FUTURE, INK, LINE, PAST, SIDES, SOFT } from './palette.js';
+import { BAD, FONT, FUTURE, INK, LINE, OBSERVED, OBSERVED_STATES, PAST, SIDES, SOFT } from './palette.js';
 import { counted } from './text.js';
 import { GUTTER_MIN } from './view.js';
 
@@ -179,9 +179,11 @@ export class Painter {
       const found = this.extent(absences.start[b], absences.end[b], 2);
       if (!found) return;
       const box = layout.lanes[absences.lane[b]];
-      g.fillStyle = absences.what(b) === 'pause' ? '#5a687626' : '#5a687640';
+      const what = absences.what(b);
+      g.fillStyle = what in OBSERVED_STATES ? `${OBSERVED}26` : what === 'pause' ? '#5a687626' : '#5a687640';
       g.fillRect(found[0], box.top, found[1] - found[0], box.height);
-      this.hatch(found[0], box.top, found[1] - found[0], box.height, absences.what(b) === 'pause' ? 14 : 8);
+      if (what === 'disconnection') return; // the process still runs
+      this.hatch(found[0], box.top, found[1] - found[0], box.height, ['pause', 'freeze'].includes(what) ? 14 : 8);
     });
   }
 
@@ -403,7 +405,7 @@ export function faultsOf(run) {
     end: band.end,
     event: band.first,
     text: band.label,
-    colour: band.cut ? BAD : '#8a6116',
+    colour: band.observed ? OBSERVED : band.cut ? BAD : '#8a6116',
   }));
   const { absences } = run;
   for (let b = 0; b < absences.count; b++) {
@@ -413,8 +415,8 @@ export function faultsOf(run) {
         start: absences.start[b],
         end: absences.end[b],
         event: absences.first[b],
-        text: `${what} ${run.lanes[absences.lane[b]].name}`,
-        colour: '#46525e',
+        text: absences.label(b) || `${what} ${run.lanes[absences.lane[b]].name}`,
+        colour: what in OBSERVED_STATES ? OBSERVED : '#46525e',
       });
     }
   }

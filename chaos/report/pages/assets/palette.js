@@ -7,6 +7,7 @@ export const LINE = '#d7dee5';
 export const BAD = '#b3123a';
 export const PAST = '#0b63a5';
 export const FUTURE = '#b85c00';
+export const OBSERVED = '#6a3d9a';
 export const FONT = 'system-ui, -apple-system, "Segoe UI", "DejaVu Sans", sans-serif';
 export const TERMS = ['#0067a3', '#c25e00', '#007a5a', '#a84f84', '#6656a6', '#6f6f00']; // c0 to c5 of theme.css
 export const CLASS_COLOURS = {
@@ -39,6 +40,8 @@ export const RUN_COLOURS = {
   fenced: '#6a3d9a',
   lease: '#6a3d9a',
 };
+/** The faults that a process observed by itself, each with the state in which it leaves a replica. */
+export const OBSERVED_STATES = { stop: 'down', silence: 'silent', freeze: 'frozen', disconnection: 'disconnected' };
 export const OP_COLOURS = { acked: '#3c8f6d', refused: '#c9822b', unknown: '#6a3d9a' };
 
 export const termColour = (term) => (term > 0 ? TERMS[(term - 1) % TERMS.length] : '#9aa6b2');

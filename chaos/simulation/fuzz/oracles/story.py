@@ -18,18 +18,24 @@ from chaos.simulation.fuzz.report import Failure
 from chaos.trace.events import Trace
 from chaos.trace.facts import (
     Acknowledged,
+    Cut,
     Disconnected,
     Elected,
+    Ended,
     Fact,
+    Halted,
     Judged,
     Leading,
     NoAcknowledgement,
     Obstructed,
     OwnerMove,
+    Placed,
     RanOn,
     Replaced,
     ReplicaStates,
     RingChanged,
+    Unanswered,
+    Votes,
 )
 from chaos.trace.members import job_of
 from cluster.sharding import ring_of
@@ -40,6 +46,14 @@ from scheduler.model.provisional import is_provisional
 SAMPLE_NS: Final = 20_000_000
 SLACK_S: Final = 0.002
 """The story has whole milliseconds, and a trace file has whole microseconds."""
+CUT_SLACK_S: Final = 0.01
+DRIFT_SLACK_S: Final = 0.05
+"""A node measures a silence on its own clock, which may drift."""
+HALT_SLACK_S: Final = 0.2
+"""A process is last seen up to one tick of its watchdog before it halts."""
+EXIT_DELAY_S: Final = 0.1
+"""A sandboxer traces an exit once it has emptied the cgroup."""
+RECONNECT_S: Final = 2.0
 _CHANGES: Final = frozenset({"role", "run", "shard", "merge", "fault", "heal"})
 """The kinds of events at which the state is sampled at once. They say only when to look, and never what is true."""
 
@@ -71,6 +85,8 @@ class Sample:
         halted: The replicas whose process existed, but did not run.
         blocked: The ordered pairs of replicas whose link was blocked.
         leaders: Every replica that led, even if in an old term.
+        programs: The processes of all machines that ran, each as ``MACHINE/PROGRAM#NUMBER``.
+        has_fault: Whether any injected fault was active.
     """
 
     at_s: float
@@ -79,6 +95,20 @@ class Sample:
     halted: frozenset[str]
     blocked: frozenset[tuple[str, str]]
     leaders: dict[str, LeaderView]
+    programs: frozenset[str]
+    has_fault: bool
+
+
+@dataclass
+class VoteMessage:
+    """A vote request or its reply. `received_s` is infinite if it never arrived."""
+
+    type: str
+    sender: str
+    receiver: str
+    is_grant: bool
+    sent_s: float
+    received_s: float = float("inf")
 
 
 class Witness:
@@ -91,6 +121,9 @@ class Witness:
         rings: The owners and the nodes that changed their owner, by epoch.
         acknowledged_s: When each job submission first succeeded at its client, by request ID.
         stopped_s: When a replica applied a stop of a job, by job.
+        placed_s: When a replica first applied the placement of each (allocation, epoch).
+        ended_s: When the processes of each (allocation, epoch) ended.
+        renewed_s: When each node's lease was granted or renewed.
     """
 
     def __init__(self) -> None:
@@ -100,6 +133,12 @@ class Witness:
         self.samples: list[Sample] = []
         self.acknowledged_s: dict[str, float] = {}
         self.stopped_s: dict[str, list[float]] = {}
+        self.placed_s: dict[tuple[str, int], float] = {}
+        self.ended_s: dict[tuple[str, int], list[float]] = {}
+        self.renewed_s: dict[str, list[float]] = {}
+        self.votes: list[VoteMessage] = []
+        self._votes_by_id: dict[str, VoteMessage] = {}
+        self._faults: set[str] = set()
         self._open: dict[tuple[str, str, int], Process] = {}
         self._decided_ms: dict[int, int] = {}
         self._due_ns = 0
@@ -117,10 +156,32 @@ class Witness:
         if isinstance(body, dict) and "job" in body and status in (HTTPStatus.OK, HTTPStatus.CREATED):
             self.acknowledged_s.setdefault(body.get("request_id", ""), self._now_s())
 
-    def _on_event(self, _node: str, kind: str, fields: dict[str, Any]) -> None:
+    def _note(self, node: str, kind: str, fields: dict[str, Any]) -> None:
+        """Keep the true time of what leaves no state to sample."""
+        match kind, fields:
+            case "job", {"outcome": "stopped"}:
+                self.stopped_s.setdefault(fields["job"], []).append(self._now_s())
+            case "place", {"do": "bind"}:
+                self.placed_s.setdefault((fields["allocation"], fields["epoch"]), self._now_s())
+            case "run", {"do": "ended" | "emptied"}:  # from the kernel
+                self.ended_s.setdefault((fields["allocation"], fields["epoch"]), []).append(self._now_s())
+            case "lease", {"do": "grant" | "renew"}:
+                self.renewed_s.setdefault(node, []).append(self._now_s())
+            case "send" | "drop", {"type": "vote-request" | "vote-reply", "to": receiver}:
+                self.votes.append(
+                    VoteMessage(fields["type"], node, receiver, bool(fields.get("granted")), self._now_s())
+                )
+                self._votes_by_id[fields.get("m", "")] = self.votes[-1]
+            case "recv", {"type": "vote-request" | "vote-reply"}:
+                self._votes_by_id[fields["m"]].received_s = self._now_s()
+            case "fault", _:
+                self._faults.add(fields["id"])
+            case "heal", _:
+                self._faults.discard(fields["id"])
+
+    def _on_event(self, node: str, kind: str, fields: dict[str, Any]) -> None:
         now_ns = self._cluster.world.now_ns
-        if kind == "job" and fields.get("outcome") == "stopped":
-            self.stopped_s.setdefault(fields["job"], []).append(self._now_s())
+        self._note(node, kind, fields)
         if kind not in _CHANGES and now_ns < self._due_ns:
             return
         # A fault is traced before it is applied, so look again at the next event.
@@ -147,7 +208,10 @@ class Witness:
         running = [name for name in replicas if (process := cluster.process(name)) and not process.incarnation.halted]
         halted = frozenset(replicas).difference(running)
         leader = cluster.leader() or ""
-        self.samples.append(Sample(now_s, leader, frozenset(running), halted, frozenset(blocked), leaders))
+        hosts = cluster.world.hosts.values()
+        programs = frozenset(process.name for host in hosts for process in host.incarnations if not process.halted)
+        state = frozenset(running), halted, frozenset(blocked), leaders, programs, bool(self._faults)
+        self.samples.append(Sample(now_s, leader, *state))
 
     def _sample_nodes(self) -> None:
         now_s = self._now_s()
@@ -225,6 +289,23 @@ def contradiction(fact: Fact, witness: Witness) -> str:
             return _wrong_nodes(fact, witness)
         case Replaced():
             return _wrong_replacement(fact, witness)
+        case Placed():
+            times_s = [witness.placed_s.get(attempt, 0) for attempt in fact.attempts]
+            return "" if all(_is_within(fact, at_s) for at_s in times_s) else f"they were placed at {times_s}"
+        case Ended():
+            return _wrong_end(fact, witness)
+        case Votes():
+            return _wrong_votes(fact, witness)
+        case Cut():
+            return _wrong_cut(fact, witness)
+        case Halted():
+            return _wrong_halt(fact, witness)
+        case Unanswered():
+            renewals_s = witness.renewed_s.get(fact.node, ())
+            if any(fact.since_s + DRIFT_SLACK_S < at_s < fact.until_s - SLACK_S for at_s in renewals_s):
+                return "its lease was renewed meanwhile"
+            samples = witness.samples_between(fact.since_s - RECONNECT_S, fact.until_s)
+            return "" if any(sample.has_fault for sample in samples) else "nothing was wrong with the cluster"
         case NoAcknowledgement():
             during = (
                 fact.since_s + SLACK_S < at_s < fact.until_s - SLACK_S for at_s in witness.acknowledged_s.values()
@@ -235,6 +316,68 @@ def contradiction(fact: Fact, witness: Witness) -> str:
             return "" if count == fact.writes else f"{count} were acknowledged"
         case _:
             assert_never(fact)
+
+
+def _is_within(fact: Placed | Ended | Votes, at_s: float) -> bool:
+    return fact.since_s - SLACK_S <= at_s <= fact.until_s + SLACK_S
+
+
+def _wrong_end(fact: Ended, witness: Witness) -> str:
+    for attempt in fact.attempts:
+        ends_s = witness.ended_s.get(attempt, ())
+        if ends_s and not any(fact.since_s - EXIT_DELAY_S <= at_s <= fact.until_s + SLACK_S for at_s in ends_s):
+            return f"{attempt} ended at {ends_s}"
+    return ""
+
+
+def _wrong_votes(fact: Votes, witness: Witness) -> str:
+    def messages(type_: str, sender: str, receiver: str) -> list[VoteMessage]:
+        return [vote for vote in witness.votes if (vote.type, vote.sender, vote.receiver) == (type_, sender, receiver)]
+
+    requests = [vote for vote in messages("vote-request", fact.candidate, fact.voter) if _is_within(fact, vote.sent_s)]
+    replies = messages("vote-reply", fact.voter, fact.candidate)
+    responses = [vote for vote in replies if fact.since_s < vote.received_s <= fact.until_s]
+    granted = sum(vote.is_grant for vote in responses)
+    samples = witness.samples_between(fact.since_s, fact.until_s)
+    was_paused = any(fact.voter in sample.halted for sample in samples)
+    unanswered = len(requests) - len(responses)
+    dues_s = [*(vote.sent_s for vote in requests[1:]), fact.until_s]
+    counts = {
+        "paused": len(requests) if was_paused else 0,
+        "unreceived": sum(vote.received_s == float("inf") for vote in requests),
+        "late": sum(
+            due_s - SLACK_S < vote.received_s < float("inf") for vote, due_s in zip(requests, dues_s, strict=False)
+        ),
+        "rejected": len(responses) - granted,
+        "granted": granted,
+    }
+    count = counts.get(fact.outcome, unanswered)
+    least = {"all": len(requests), "most": len(requests) // 2 + 1}.get(fact.share, 1)
+    is_true = count >= least and granted == fact.granted
+    return "" if is_true else f"of {len(requests)} requests to {fact.voter}: {counts}"
+
+
+def _wrong_cut(fact: Cut, witness: Witness) -> str:
+    # A fault is traced before it is applied, and a heal afterwards.
+    during = witness.samples_between(fact.since_s + CUT_SLACK_S, fact.until_s - CUT_SLACK_S)
+    if not all(sample.blocked.issuperset(fact.links) for sample in during):
+        return "some of these links worked meanwhile"
+    before = witness.samples_between(0, fact.since_s - CUT_SLACK_S)[-1:]
+    after = witness.samples_between(fact.until_s + CUT_SLACK_S, float("inf"))[:1]
+    is_longer = during and any(sample.blocked == during[0].blocked for sample in (*before, *after))
+    return "the cut lasted longer" if is_longer else ""
+
+
+def _wrong_halt(fact: Halted, witness: Witness) -> str:
+    prefix = f"{fact.node}/{fact.process}#"
+    earlier = witness.samples_between(0, fact.earliest_s)
+    own = {program for sample in earlier for program in sample.programs if program.startswith(prefix)}
+    if not any(
+        own & sample.programs for sample in witness.samples_between(fact.earliest_s - HALT_SLACK_S, fact.since_s)
+    ):
+        return "it had not run just before"
+    during = witness.samples_between(fact.since_s + 2 * SLACK_S, fact.until_s - 2 * SLACK_S)
+    return "it ran meanwhile" if any(own & sample.programs for sample in during) else ""
 
 
 def _wrong_cause(fact: Obstructed | Judged, witness: Witness) -> str:
@@ -256,10 +399,12 @@ def _wrong_cause(fact: Obstructed | Judged, witness: Witness) -> str:
 
 def _is_obstructed(fact: Obstructed, sample: Sample) -> bool:
     match fact.how:
-        case "down":  # a machine without power halts its process
+        case "down" | "silent":  # a machine without power halts its process
             return fact.replica not in sample.running
-        case "paused":
+        case "paused" | "frozen":
             return fact.replica in sample.halted
+        case "disconnected":
+            return sample.has_fault
         case "reach":
             return (fact.replica, fact.leader) in sample.blocked
         case "hear":
@@ -295,6 +440,7 @@ def _wrong_replacement(fact: Replaced, witness: Witness) -> str:
     if not is_tie and not is_true:
         return f"the old copy of {fact.allocation} ran until {old.until_s}, and the new one until {new.until_s}"
     overlap_s = max(0, min(old.until_s, new.until_s, witness.samples[-1].at_s) - new.since_s)
-    if abs(overlap_s - fact.overlap_ms / 1000) > SLACK_S + SAMPLE_NS / 1e9:
+    excess_s = fact.overlap_ms / 1000 - overlap_s
+    if (excess_s if fact.is_bound else abs(excess_s)) > SLACK_S + SAMPLE_NS / 1e9:
         return f"both copies of {fact.allocation} ran for {overlap_s:.3f} s"
     return ""

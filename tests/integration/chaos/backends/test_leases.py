@@ -201,3 +201,15 @@ async def test_populate_keeps_the_toxics_of_an_unchanged_proxy(rig: Rig, listen:
         assert rig.streams() == {"p downstream"}
     await rig.registry.populate([body | {"upstream": "127.0.0.1:2"}])
     assert rig.streams() == set()
+
+
+async def test_proxy_traces_a_fault_for_a_trace_that_lacks_its_injector(rig: Rig) -> None:
+    links, holder = rig.injector()
+    holder.emit("fault", id="f:n1", kind="isolate", target="n1")
+    await links.impair("f", BOTH_WAYS, CUT)
+    await links.heal("f")
+    fault = {"id": "f:n1", "kind": "isolate", "target": "n1"}
+    assert [event for event in rig.events.all if event[0].startswith("applied-")] == [
+        ("applied-fault", fault | {"links": BOTH_WAYS, "link_effect": {"cut": True}}),
+        ("applied-heal", fault),
+    ]

@@ -86,7 +86,7 @@ def test_flap_is_reported_once_and_late_votes_are_not_counted(tmp_path: Path) ->
         assert text.count("was cut off from") == 1
         assert "5 times, for 500 ms each" in text
     assert story.count("The flap fault") == story.count("Now the replicas") == 1
-    assert "This happened 4 more times while the links flapped" in story
+    assert re.search(r"From 0\.\d+ s to 4\.\d+ s: Now the replicas .* This happened 4 more times\.", story)
     assert re.search(r"became leader of term 3 with the votes of n\d and n\d\. Cause", story)
 
 

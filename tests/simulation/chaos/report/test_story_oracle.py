@@ -7,18 +7,17 @@ from typing import get_args
 import pytest
 from msgspec.structs import replace
 
-from chaos.report.story import shards
+from chaos.report.story import shards, workloads
+from chaos.report.story.headlines import headlines
 from chaos.report.story.summary import stated_facts
 from chaos.scenario.schema import parse_scenario
 from chaos.simulation.fuzz.oracles.story import Witness, check_story, contradiction
-from chaos.simulation.fuzz.run import run_plan
-from chaos.simulation.fuzz.seeds import plan_of_seed
-from chaos.simulation.logs import quiet_log
 from chaos.simulation.scenarios import run_scenario
 from chaos.trace import facts
 from chaos.trace.events import Trace
 from chaos.trace.reader import read_trace
-from tests.support.budget import sample
+from chaos.trace.sentence import sentence_at
+from tests.support.traces.unrecorded import without_fault_records
 
 SCENARIO = """
 name = "split"
@@ -43,6 +42,41 @@ groups = ["leader+agent:1", "rest+agent:2"]
 for = "5s"
 """
 
+OVERLAP = """
+name = "overlap"
+seed = 5
+duration = "14s"
+load = { rate = "20/s" }
+cluster = { replicas = 3 }
+
+[[at]]
+t = "1s"
+fault = "delay"
+from = "followers"
+to = "followers"
+latency = "80ms"
+for = "12s"
+
+[[at]]
+t = "3s"
+fault = "drop-inbound"
+target = "leader"
+for = "8s"
+
+[[at]]
+t = "4s"
+fault = "cut"
+from = "replica:1"
+to = "replica:2"
+for = "6s"
+
+[[at]]
+t = "7s"
+fault = "pause"
+target = "leader"
+for = "2s"
+"""
+
 LIES = {
     facts.Elected: lambda fact: replace(fact, term=fact.term + 5),
     facts.Leading: lambda fact: replace(fact, replica="n9"),
@@ -54,6 +88,14 @@ LIES = {
     facts.RanOn: lambda fact: replace(fact, nodes=(*fact.nodes, "a9")),
     facts.Replaced: lambda fact: replace(fact, has_moved=not fact.has_moved),
     facts.NoAcknowledgement: lambda fact: replace(fact, until_s=fact.until_s + 1),
+    facts.Placed: lambda fact: replace(fact, until_s=fact.until_s - 0.01),
+    facts.Ended: lambda fact: replace(fact, until_s=fact.since_s - 0.2),
+    facts.Votes: lambda fact: replace(
+        fact, outcome="granted" if fact.outcome != "granted" else "rejected", share="all"
+    ),
+    facts.Cut: lambda fact: replace(fact, until_s=fact.until_s - 0.5),
+    facts.Halted: lambda fact: replace(fact, earliest_s=fact.earliest_s - 1, since_s=fact.earliest_s - 0.5),
+    facts.Unanswered: lambda fact: replace(fact, since_s=fact.since_s - 9, until_s=fact.since_s - 2.5),
     facts.Acknowledged: lambda fact: replace(fact, writes=fact.writes + 1),
 }
 
@@ -65,13 +107,40 @@ def split(tmp_path_factory: pytest.TempPathFactory) -> tuple[Trace, Witness]:
     return read_trace(out), witness
 
 
-def test_every_kind_of_fact_holds_as_stated_and_fails_when_falsified(split: tuple[Trace, Witness]) -> None:
-    trace, witness = split
-    assert check_story(trace, witness) == []
-    stated = [fact for fact, _ in stated_facts(trace)]
-    assert {type(fact) for fact in stated} == set(get_args(facts.Fact))
-    for fact in stated:
-        assert contradiction(LIES[type(fact)](fact), witness), fact
+@pytest.fixture(scope="module")
+def overlap(tmp_path_factory: pytest.TempPathFactory) -> tuple[Trace, Witness]:
+    out, witness = tmp_path_factory.mktemp("overlap"), Witness()
+    run_scenario(parse_scenario(OVERLAP, "overlap.toml"), out=out, witness=witness)
+    return read_trace(out), witness
+
+
+def test_every_kind_of_fact_holds_as_stated_and_fails_when_falsified(split, overlap) -> None:
+    unrecorded = without_fault_records(overlap[0]), overlap[1]
+    kinds = set()
+    for (trace, witness), falsified in (
+        (split, object),
+        (overlap, facts.Cut),
+        (unrecorded, facts.Halted | facts.Unanswered),
+    ):
+        assert check_story(trace, witness) == []
+        for fact in (fact for fact, _ in stated_facts(trace) if isinstance(fact, falsified)):
+            assert contradiction(LIES[type(fact)](fact), witness), fact
+            kinds.add(type(fact))
+    assert kinds == set(get_args(facts.Fact))
+
+
+def test_pause_neither_shortens_a_cut_nor_hides_that_its_target_got_the_vote_requests(overlap) -> None:
+    trace, witness = overlap
+    summary = {line.label: line.text for line in headlines(trace)}
+    assert summary["Faults"].endswith("(cut: n1 <-> n2, n3 -> n1), for 6.0 s.")
+    (paused,) = [(fact, text) for fact, text in stated_facts(trace) if getattr(fact, "outcome", "") == "paused"]
+    assert "n3 was paused during the requests, and received them only afterwards" in paused[1]
+    assert contradiction(replace(paused[0], outcome="unreceived"), witness)
+
+
+def test_story_that_tells_a_series_at_one_moment_fails(split, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(workloads, "sentence_during", lambda events, text, **_: sentence_at(events[0], text, events))
+    assert any("were placed between" in failure.detail for failure in check_story(*split))
 
 
 @pytest.mark.parametrize(("kind", "complaint"), [("shard", "of the ring is not told"), ("role", "election of")])
@@ -100,9 +169,3 @@ def test_wrong_statement_about_which_replicas_were_live_is_contradicted(split: t
     (follower,) = {"n1", "n2", "n3"} - {lost.leader, lost.replica}
     assert contradiction(replace(lost, replica=follower), witness)
     assert contradiction(replace(lost, is_live=True), witness)
-
-
-@pytest.mark.parametrize("seed", sample(range(40), in_ci=[2], in_gate=[]))
-def test_story_of_a_fuzzed_run_is_true(seed: int) -> None:
-    with quiet_log():
-        assert run_plan(plan_of_seed(seed), witness=Witness()).failures == ()

@@ -69,7 +69,7 @@ def test_fault_that_ended_long_before_is_not_blamed(tmp_path: Path) -> None:
     made.emit("client", "heal", id="f")
     made.ms += 3000
     made.elect("n2", ALL)
-    assert "The trace does not prove a cause (no fault was active)." in story(made, tmp_path)
+    assert "The trace does not prove a cause (it has no fault at that time)." in story(made, tmp_path)
 
 
 def test_outage_is_stated_however_long_it_lasts_and_without_a_fault(tmp_path: Path) -> None:

@@ -189,10 +189,11 @@ def test_story_tells_each_restart_once_and_at_the_time_that_the_node_recorded():
     run = {"allocation": "r/db.1", "attempt": 1, "epoch": 7}
     for restarts, status in enumerate([{"signal": 9}, {"signal": 15}, {"code": 0}]):
         ms = 10_000 * restarts
+        made.fault(ms + 990, ms + 1990, "kill", target="r/db.1")
         made.at(ms + 1000, "a1", "run", do="exit", exit={"reason": "killed"} | status, restarts=restarts, **run)
         made.at(ms + 2000, "a1", "run", do="start", restarts=restarts + 1, **run)
         member(made, ms + 3000, 1, restarts=restarts + 1)
-    assert re.findall(r"[\d.]+ s  .*db.*", story(made)) == [
+    assert re.findall(r"[\d.]+ s  db\S+ (?:was seen|exited|restarted).*", story(made)) == [
         "0.010 s  db.0 was seen as leader.",
         "1.000 s  db.1 exited on SIGKILL.",
         "2.000 s  db.1 restarted on a1.",
@@ -205,7 +206,7 @@ def test_story_tells_each_restart_once_and_at_the_time_that_the_node_recorded():
 
 def test_story_says_when_a_cut_spared_the_workloads():
     made = system()
-    fault(made, "isolate", "a0", on_links("a0=n1"), {})
+    fault(made, "isolate", "a0", on_links("a0=n1"), {"whole_ms": 2000})
     assert "Traffic between workloads was left alone." in story(made)
 
 

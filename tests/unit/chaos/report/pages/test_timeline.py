@@ -29,7 +29,7 @@ from chaos.report.pages.timeline import (
 from chaos.report.story.summary import explain_trace
 from chaos.trace.events import Event, Trace
 from scheduler.model.provisional import PROVISIONAL_BASE
-from testbed.traces.faults import KILLED, PAUSED, POWERED_OFF, on_links
+from testbed.traces.faults import KILLED, PAUSED, on_links
 from testbed.traces.view_runs import SyntheticRun
 from tests.support.budget import examples
 from tests.support.traces.builder import good_run
@@ -216,20 +216,14 @@ def test_unanswered_operation_frees_its_row_when_its_client_exits():
     assert [(bar.start, bar.end, bar.row) for bar in operations(made.line())] == [(0, 20_000, 0), (100_000, 120_000, 0)]
 
 
-def test_power_loss_ends_workload_bars():
+def test_bar_of_a_workload_that_died_with_its_node_ends_when_the_node_was_last_seen():
     made = SyntheticRun()
-    for node in ("a1", "a2"):
-        made.at(0, node, "run", do="start", allocation="default/x.0", epoch=1)
-    made.at(40, "client", "fault", id="f", kind="power-agent", target="a1", **POWERED_OFF)
-    made.at(90, "client", "note", text="the end")
-    assert [(bar.what, bar.end // 1000) for bar in workloads(made.line())] == [("lost", 40), ("running", 90)]
-
-
-def test_exit_that_is_reported_after_a_reboot_does_not_extend_the_bar():
-    made = SyntheticRun().fault(1000, 2000, "power", target="a1", **POWERED_OFF)
-    made.at(0, "a1", "run", do="start", allocation="default/web.0", epoch=5)
-    made.at(3000, "a1", "run", inc="2", do="exit", allocation="default/web.0", epoch=5, exit={"reason": "lost"})
-    assert [(bar.end, bar.what) for bar in workloads(made.line())] == [(1_000_000, "lost")]
+    for node, alive_s in (("a1", 2), ("a2", 3), ("a3", 9)):
+        made.at(0, node, "run", do="start", allocation=f"default/on-{node}.0", epoch=1)
+        made.at(1000 * alive_s, node, "process", do="alive", name="sandboxer")
+    made.at(8000, "a2", "run", inc="2", do="exit", allocation="default/on-a2.0", epoch=1, exit={}, found_dead=True)
+    ends = sorted((bar.end // 1000, bar.what) for bar in workloads(made.line()))
+    assert ends == [(2000, "lost"), (3000, "lost"), (9000, "running")]
 
 
 def test_provisional_attempts_are_labelled_with_the_decision_of_their_merge():

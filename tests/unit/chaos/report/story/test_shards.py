@@ -14,7 +14,7 @@ from testbed.traces.view_runs import START_MS, SyntheticRun
 ALL, REST = ["n1", "n2", "n3"], ["n1", "n2"]
 ON_N3, REMOVED, LATE = [node for number in range(50) if Ring(ALL).owner(node := f"a{number}") == "n3"][:3]
 HEIR = Ring(REST).owner(ON_N3)
-GAVE_UP = "the leader n1 gave up its shard because enough other replicas were live"
+GAVE_UP = "the leader n1 needs no shard, because enough other replicas were live"
 
 
 def ring_changes() -> SyntheticRun:

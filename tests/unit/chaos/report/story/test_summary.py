@@ -28,7 +28,8 @@ def test_summary_covers_elections_partitions_kills_and_writes(tmp_path: Path) ->
         "recovered its log up to index 8",
         "n3 caught up",
         "default/batch.0 was placed on a1 at index 7 by n2",
-        "2 attempts of default/web were placed between index 4 and 10: a1 (2); 1 replacement among them",
+        "default/web.0 was placed on a1 at index 4",
+        "default/web.0 was placed on a1 at index 10",
         "5 writes were sent: 4 acknowledged, 0 rejected, 1 with an unknown outcome",
         "No acknowledged write was lost: of 4 writes, from r1 to r5",
     ):
@@ -185,7 +186,7 @@ def test_replica_that_was_asked_to_shut_down_is_not_called_down(tmp_path: Path) 
     assert "Now n1 is down, and n2 is stopping or stopped." in story(made, tmp_path)
 
 
-def _cut_off_leader() -> TraceBuilder:
+def _cut_off_leader(*, reaches_n2: bool = False) -> TraceBuilder:
     """The leader n1 is cut off with an unreplicated entry, campaigns without success, and rejoins."""
     made = TraceBuilder()
     for number, node in enumerate((*ALL, "a1", "client")):
@@ -198,6 +199,8 @@ def _cut_off_leader() -> TraceBuilder:
     for number in range(3):
         for voter in ("n2", "n3"):
             made.emit("n1", "send", m=f"n1/0/{number}{voter}", to=voter, type="vote-request", term=2, pre=True)
+        if reaches_n2:
+            made.emit("n2", "recv", m=f"n1/0/{number}n2", fr="n1", type="vote-request", term=2, pre=True)
         made.ms += 500
     return made
 
@@ -207,19 +210,30 @@ def test_failed_campaign_reports_each_voters_response(tmp_path: Path) -> None:
     assert "n1 requested votes 3 times in 1.0 s and did not get a majority: n2 and n3 could not be heard." in story(
         made, tmp_path / "silence"
     )
-    made.emit("n2", "recv", m="n1/0/2n2", fr="n1", type="vote-request", term=2, pre=True)
+    for number in range(3):
+        made.emit("n2", "recv", m=f"n1/0/{number}n2", fr="n1", type="vote-request", term=2, pre=True)
     for node in ("n3", "n1"):
         made.emit(node, "note", text="still traced")
-    assert "n2 did not respond, n3 did not receive the requests." in story(made, tmp_path / "observed")
+    told = story(made, tmp_path / "late")
+    assert "n2 received most of the requests too late; n3 did not receive the requests." in told
+
+    made = _cut_off_leader(reaches_n2=True)
+    for node in ("n2", "n3", "n1"):
+        made.emit(node, "note", text="still traced")
+    assert "n2 did not respond to the requests; n3 did not receive the requests." in story(made, tmp_path / "observed")
     made.remove(lambda line: line["k"] == "fault")
-    made.emit("n1", "recv", m="n2/0/1", fr="n2", type="vote-reply", term=2, pre=True, granted=False)
-    made.emit("n1", "recv", m="n3/0/1", fr="n3", type="vote-reply", term=2, pre=True, granted=True)
+    for number in range(3):
+        for voter, is_granted in (("n2", number == 0), ("n3", True)):
+            reply = {"m": f"{voter}/0/{number}", "type": "vote-reply", "term": 2, "pre": True, "granted": is_granted}
+            made.emit(voter, "send", to="n1", **reply)
+            made.emit("n1", "recv", fr=voter, **reply)
     followers = made.lines("role", "n2")
     assert followers[-1]["leader"] == "n1"
     followers[-1]["leader"] = "n3"
-    assert "did not get a majority: n2 rejected it while following n3, n3 granted only a pre-vote." in story(
-        made, tmp_path / "refusal"
-    )
+    assert (
+        "did not get a majority: n2 rejected most of the requests while following n3, and granted 1 pre-vote; "
+        "n3 granted the requests, but only as pre-votes."
+    ) in story(made, tmp_path / "refusal")
 
 
 def test_reply_after_the_heal_does_not_explain_a_failed_campaign(tmp_path: Path) -> None:
@@ -228,7 +242,7 @@ def test_reply_after_the_heal_does_not_explain_a_failed_campaign(tmp_path: Path)
     for voter in ("n2", "n3"):
         made.emit(voter, "send", m=f"{voter}/0/1", to="n1", type="vote-reply", term=2, pre=True, granted=False)
     made.emit("n1", "recv", m="n2/0/1", fr="n2", type="vote-reply", term=2, pre=True, granted=False)
-    assert "did not get a majority: n2 and n3 did not receive the requests." in story(made, tmp_path)
+    assert "n2 did not receive most of the requests; n3 did not receive the requests." in story(made, tmp_path)
 
 
 def test_reply_that_arrived_is_not_called_lost_if_the_trace_lacks_the_heal(tmp_path: Path) -> None:
@@ -238,7 +252,7 @@ def test_reply_that_arrived_is_not_called_lost_if_the_trace_lacks_the_heal(tmp_p
     made.emit("n2", "send", m="n2/0/1", to="n1", type="vote-reply", term=2, pre=True, granted=False)
     made.emit("n1", "recv", m="n2/0/1", fr="n2", type="vote-reply", term=2, pre=True, granted=False)
     made.emit("n3", "note", text="still traced")
-    assert "did not get a majority: n2 and n3 did not receive the requests." in story(made, tmp_path)
+    assert "n2 did not receive most of the requests; n3 did not receive the requests." in story(made, tmp_path)
 
 
 def test_vote_requests_count_even_if_their_connection_is_down(tmp_path: Path) -> None:
