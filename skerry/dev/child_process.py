@@ -296,6 +296,7 @@ class _FaultTrace:
 
     def _is_pruned(self, tracer: Tracer) -> bool:
         """Return whether the file is gone. Each new client deletes the oldest files of other clients."""
+        tracer.flush()  # a new tracer creates its file only with its first write
         return self._directory is not None and not any(self._directory.glob(f"client-{tracer.incarnation}.*"))
 
     def close(self) -> None:

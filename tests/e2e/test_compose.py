@@ -530,7 +530,7 @@ def test_chaos_scenario_passes_and_its_trace_is_downloaded(cluster: ComposeClust
     )  # fmt: skip
     assert fetched.returncode == 0, fetched.stderr
     writers = {path.name.split("-")[0] for path in tmp_path.iterdir()}
-    assert writers - {"proxy"} == {"n1", "n2", "n3", "a1", "a2", "a3", "a4"}
+    assert writers == {"n1", "n2", "n3", "a1", "a2", "a3", "a4", "proxy", "client"}  # supervisors write as clients
     assert json.loads(fetched.stdout)["unreachable"] == []
 
 

@@ -175,6 +175,15 @@ async def test_fault_is_traced_after_the_file_was_pruned(supervisor: asyncio.Tas
         os.unlink(tmp_path / name)
 
 
+async def test_events_in_quick_succession_share_one_file(supervisor: asyncio.Task[int], tmp_path: Path) -> None:
+    await eventually(lambda: os.listdir(tmp_path), "the first file")
+    [name] = os.listdir(tmp_path)
+    os.unlink(tmp_path / name)
+    await remote().pause("n1")  # traces a note and the fault
+    await eventually(lambda: read_trace(tmp_path).kind("applied-fault"), "the fault", ignoring=(TraceUnreadable,))
+    assert len(os.listdir(tmp_path)) == 1
+
+
 def test_supervisor_does_not_start_without_a_token(tmp_path: Path) -> None:
     environment = {"SKERRY_REPLICA_ID": "n1", "SUPERVISOR_LISTEN": "127.0.0.1:1"}
     assert "SUPERVISOR_TOKEN_FILE" in str(main(["replica"], environment))
