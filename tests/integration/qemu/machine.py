@@ -59,6 +59,7 @@ MODULES = (
     "cluster/runtime/files.py",
     "cluster/runtime/linux_fds.py",
     "cluster/runtime/trees.py",
+    "cluster/telemetry/watchdog.py",
     "testbed/sandboxer/blocking_client.py",
 )
 CPU = "Nehalem"
