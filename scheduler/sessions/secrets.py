@@ -14,7 +14,7 @@ from scheduler.model.secrets import SECRET, Need, Values, needs_of, unmet
 from scheduler.model.types import ResolvedJob, Workload
 from scheduler.protocols import Trace
 from scheduler.state import ClusterState
-from scheduler.state.apply.jobs.deployment import all_revisions
+from scheduler.state.apply.jobs.history import all_revisions
 from scheduler.state.apply.jobs.pinning import current_pin
 from scheduler.state.store import StateStore
 from scheduler.state.tables.secrets import ObjectRow

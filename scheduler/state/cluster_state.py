@@ -27,7 +27,7 @@ from scheduler.model.responses.jobs import JobDetail, RevisionSummary, RolloutSt
 from scheduler.model.types import ResolvedJob
 from scheduler.state import views
 from scheduler.state.apply import applications, clock_steps
-from scheduler.state.apply.jobs import dependencies, deployment, progress, system_jobs
+from scheduler.state.apply.jobs import dependencies, deployment, history, progress, rollback, system_jobs
 from scheduler.state.apply.nodes import node_lifecycle
 from scheduler.state.apply.placement import migrations, reservation
 from scheduler.state.evaluations import next_attempt
@@ -284,12 +284,12 @@ class ClusterState(ABC):
     def history(self, job: str, *, reveal: bool = False) -> list[RevisionSummary] | None:
         """Describe a job's revisions, newest first, or return None. `reveal` shows sensitive values."""
         record = self.store.jobs.get(job)
-        return None if record is None else deployment.history(self.store, record, reveal=reveal)
+        return None if record is None else history.describe(self.store, record, reveal=reveal)
 
     def revision(self, job: str, version: int | None) -> ResolvedJob | None:
         """Return the specification for a rollback to a retained version, by default the previous revision."""
         record = self.store.jobs.get(job)
-        return None if record is None else deployment.rollback_spec(self.store, record, version)
+        return None if record is None else rollback.rollback_spec(self.store, record, version)
 
     def listing(self, job: str, limit: int | None = None) -> views.AllocationListing:
         """Return the allocations of an existing job, or the first `limit`."""

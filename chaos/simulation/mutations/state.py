@@ -538,7 +538,7 @@ def surge_for_all(
 
 @mutation(
     "rollback-to-previous",
-    replaces="scheduler.state.apply.jobs.deployment:rollback_target",
+    replaces="scheduler.state.apply.jobs.rollback:rollback_target",
     checker="rollout-limits",
     lesson="after two bad releases in a row, the previous revision is broken too",
 )

@@ -24,7 +24,7 @@ from scheduler.model.responses.namespaces import NamespaceSummary
 from scheduler.model.secrets import SECRET, needs_of
 from scheduler.model.types import ResolvedJob, Workload, job_id
 from scheduler.state import ClusterState
-from scheduler.state.apply.jobs.deployment import all_revisions
+from scheduler.state.apply.jobs.history import all_revisions
 from scheduler.state.store import StateStore
 from scheduler.state.tables.jobs import JobRecord
 

@@ -13,7 +13,7 @@ from collections.abc import Iterator, Sequence
 from scheduler.engine.rules.resources import Amounts
 from scheduler.model.provisional import is_provisional
 from scheduler.model.types import ResolvedJob, job_id
-from scheduler.state.apply.jobs import deployment, gc
+from scheduler.state.apply.jobs import gc, history
 from scheduler.state.blame import blame
 from scheduler.state.results import JobResult
 from scheduler.state.store import StateStore
@@ -30,7 +30,7 @@ def find_room(
     for spec in specs:
         name = job_id(spec.workload.namespace, spec.workload.job)
         try:
-            growth = deployment.growth(store, spec, restarts=restarts)
+            growth = history.growth(store, spec, restarts=restarts)
         except Exception as error:
             blame(error, name)
             raise

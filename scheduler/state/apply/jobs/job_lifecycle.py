@@ -47,7 +47,7 @@ from scheduler.model.types import (
     run_names,
 )
 from scheduler.state.apply import services
-from scheduler.state.apply.jobs import admission, deployment, gc, isolation, pinning
+from scheduler.state.apply.jobs import admission, deployment, gc, history, isolation, pinning, rollback
 from scheduler.state.apply.jobs.dependencies import check_cycle
 from scheduler.state.apply.nodes.status_reports import stop_unknown
 from scheduler.state.blame import WorkingOn
@@ -215,7 +215,7 @@ def check_limits(
     """Reject a specification because of its kind, its isolation, its number of replicas, its quota or its ports."""
     if rejected := check_kind(store, job, spec, index) or isolation.check_job(store, spec, index):
         return rejected
-    if job is not None and (objection := deployment.replicas_objection(spec)):
+    if job is not None and (objection := rollback.replicas_objection(spec)):
         why, hint = objection
         return _unsupported(job, index, f"cannot have {spec.replicas} replicas if it {why}", hint)
     if job is not None and is_unchanged(job, spec) and not restarts:
@@ -376,7 +376,7 @@ def _change_in_place(store: StateStore, job: JobRecord, spec: ResolvedJob, index
     """Make `spec` the job's next version without replacing its attempts."""
     before = job.spec
     if job.spec.cron != spec.cron:
-        deployment.archive_revision(store, job, index)
+        history.archive_revision(store, job, index)
         if (job.spec.cron.schedule, job.spec.cron.zone) != (spec.cron.schedule, spec.cron.zone):
             cursor_ms = max(job.runs.cursor_ms, time_ms)  # earlier times of a new schedule were not missed
             job.runs = replace(job.runs, cursor_ms=cursor_ms)

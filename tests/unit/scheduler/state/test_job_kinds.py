@@ -16,8 +16,9 @@ from scheduler.model import commands
 from scheduler.model.types import Exit, ResolvedJob
 from scheduler.state.apply.jobs import system_jobs
 from scheduler.state.apply.jobs.dependencies import failed_dependency
-from scheduler.state.apply.jobs.deployment import rollback_target, rollout_due
+from scheduler.state.apply.jobs.deployment import rollout_due
 from scheduler.state.apply.jobs.pinning import without_pins
+from scheduler.state.apply.jobs.rollback import rollback_target
 from scheduler.state.views import ready_for_ms
 from tests.support.api_calls import as_json
 from tests.support.jobspec.manifests import manifest

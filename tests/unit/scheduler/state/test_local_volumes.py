@@ -17,8 +17,8 @@ from scheduler.model.applications import Member
 from scheduler.model.types import ResolvedJob
 from scheduler.planner.planner import Planner
 from scheduler.sessions.desired_state import DesiredStateTracker
-from scheduler.state.apply.jobs.deployment import rollback_target
 from scheduler.state.apply.jobs.gc import FINISHED_KEPT_MS, gc_due
+from scheduler.state.apply.jobs.rollback import rollback_target
 from scheduler.state.apply.placement import plan_apply
 from scheduler.state.ties import node_of_sharers
 from tests.support.scheduler.local_volumes import REMOVE, reason, volume_job

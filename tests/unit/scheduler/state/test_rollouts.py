@@ -14,7 +14,8 @@ from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
 from scheduler.model.responses.nodes import DisplacedJob
 from scheduler.model.types import AT_ONCE, LabelSelector, PlacementRules, PodAffinityRules, PodAffinityTerm
-from scheduler.state.apply.jobs.deployment import REVISIONS_KEPT, rollout_due
+from scheduler.state.apply.jobs.deployment import rollout_due
+from scheduler.state.apply.jobs.history import REVISIONS_KEPT
 from scheduler.state.results import JobResult
 from tests.support.api_calls import as_json
 from tests.support.budget import seeds

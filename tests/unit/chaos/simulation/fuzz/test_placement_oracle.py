@@ -10,7 +10,7 @@ from chaos.simulation.fuzz.oracles.holds import HoldModel, Restart
 from chaos.simulation.fuzz.oracles.node_fit import has_room, suits
 from chaos.simulation.fuzz.oracles.placement import check_placement
 from scheduler.model.types import Cpus, Limits, ResolvedJob, Taint, TaintEffect, Toleration
-from scheduler.state.apply.jobs.deployment import REVISIONS_KEPT
+from scheduler.state.apply.jobs.history import REVISIONS_KEPT
 from tests.support.scheduler.local_volumes import volume_job
 from tests.support.scheduler.scheduler_world import BAD, MIB, STOPPED, SchedulerWorld, job
 

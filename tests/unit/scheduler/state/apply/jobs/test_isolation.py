@@ -18,7 +18,7 @@ from scheduler.model.containers.drivers import Isolation
 from scheduler.model.networking.routes import RouteSpec
 from scheduler.model.types import ResolvedJob
 from scheduler.state import views
-from scheduler.state.apply.jobs.deployment import rollback_target
+from scheduler.state.apply.jobs.rollback import rollback_target
 from tests.support.scheduler.forks import ForkedWorld, decisions
 from tests.support.scheduler.scheduler_world import STOPPED, SchedulerWorld
 

@@ -17,7 +17,8 @@ from scheduler.model.containers.drivers import AVAILABLE, Measurement, driver_la
 from scheduler.model.secrets import CONFIG_MAP, REGISTRY_AUTH_KEY, SECRET, Kind
 from scheduler.sessions.secrets import ValueService
 from scheduler.state.apply.jobs import pinning
-from scheduler.state.apply.jobs.deployment import REVISIONS_KEPT, rollout_due
+from scheduler.state.apply.jobs.deployment import rollout_due
+from scheduler.state.apply.jobs.history import REVISIONS_KEPT
 from scheduler.state.tables import secrets
 from tests.support.limits import shrink
 from tests.support.scheduler.forks import ForkedWorld, decisions

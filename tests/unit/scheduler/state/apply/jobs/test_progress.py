@@ -21,7 +21,8 @@ from scheduler.model import commands
 from scheduler.model.proportions import scaled
 from scheduler.model.types import OUT_OF_SERVICE, ContainerStatus, Exit, Taint, TaintEffect
 from scheduler.state.apply.jobs import progress
-from scheduler.state.apply.jobs.deployment import REVISIONS_KEPT, rollout_due
+from scheduler.state.apply.jobs.deployment import rollout_due
+from scheduler.state.apply.jobs.history import REVISIONS_KEPT
 from tests.support.scheduler.scheduler_world import BAD, LOST, NODE_FAULT, OK, OOM, STOPPED, SchedulerWorld
 from tests.support.scheduler.state_queries import job_detail
 
