@@ -128,6 +128,7 @@ def reason_only(state: ClusterState, record: JobRecord, why: str) -> Explanation
 def _explain(state: ClusterState, record: JobRecord, now_ms: int, absent: Sequence[str]) -> Explanation:
     ordinal = _ordinal_to_explain(record)
     row = -1 if ordinal is None else record.newest_row(ordinal)
+    record = state.store.revisions.record(record, ordinal or 0)
     request = request_for(record, state.store.nodes.capacities.resources, ordinal or 0)
     if claims := claims_of(record.spec.workload, ordinal or 0):
         # a live attempt would conflict with itself, so it is only pinned
@@ -172,13 +173,14 @@ def _build_explanation(
         if gang_size
         else (0, 0)
     )
-    allocation_counts = views.counts(state.store, record)
+    job = record.stored
+    allocation_counts = views.counts(state.store, job)
     scores = [] if record.is_system else _scores(state, view, request, verdicts, penalties)
     best = scores[0] if scores else nearest
     return Explanation(
         index=state.index,
         job=record.id,
-        state=state_of(state.store, record, allocation_counts),
+        state=state_of(state.store, job, allocation_counts),
         allocation=None if ordinal is None else record.allocation(ordinal),
         priority=record.spec.priority,
         placed=not len(record.pending) and not record.stopped,
@@ -191,8 +193,8 @@ def _build_explanation(
         profile=profiles.profile_of(view, request).name,
         profile_reason=_profile_reason(state, record),
         scores=scores,
-        replaced=replacements(state.store, record),
-        placements=placement_reasons(state.store, record),
+        replaced=replacements(state.store, job),
+        placements=placement_reasons(state.store, job),
         drivers=_driver_choice(state, record, row, best.node if best else None),
     )
 

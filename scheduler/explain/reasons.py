@@ -14,7 +14,8 @@ from scheduler.engine import filters
 from scheduler.engine.constraints import has_workload_rules
 from scheduler.engine.filters import FITS, Verdicts
 from scheduler.engine.inputs import ClusterView, PlacementRequest
-from scheduler.model.lifecycle import Phase, backoff_ms
+from scheduler.explain.rollouts import describe_wait
+from scheduler.model.lifecycle import backoff_ms
 from scheduler.model.resources import RESOURCES
 from scheduler.model.responses.allocations import AllocationCounts
 from scheduler.model.responses.explain import BlockingQuota, NearestNode, Replacement
@@ -34,7 +35,6 @@ from scheduler.planner.preemption import passing_without
 from scheduler.planner.restart_holds import skewing
 from scheduler.state import lost_quota, views
 from scheduler.state.apply.jobs import progress
-from scheduler.state.apply.jobs.deployment import step_of
 from scheduler.state.apply.nodes.attributes import describe_evictions
 from scheduler.state.apply.placement import plan_apply, system_claims
 from scheduler.state.apply.placement.reservation import is_delayed
@@ -80,7 +80,7 @@ def reason(
 
     Args:
         state: The applied state.
-        job: The job to describe.
+        job: The job to describe, as the record of the explained allocation's revision.
         row: The newest attempt of the explained allocation, or -1.
         nodes: Node counts for that allocation: total, fitting, and by first failing filter.
         nearest: The node that comes closest to fitting, and the change it needs.
@@ -89,10 +89,10 @@ def reason(
         gang_capacity: How many members of a gang fit at once: now, and on empty nodes.
     """
     store = state.store
-    counts = views.counts(store, job)
+    counts, rollout = views.counts(store, job.stored), describe_wait(store, job.stored, now_ms)
     surplus = _surplus(state, job) + _deferred_stops(store, job)
-    whys = describe_drain(store, job), describe_evictions(store, job, now_ms), _describe_rollout(store, job, now_ms)
-    eviction_note = "".join(f"; {why}" for why in (*whys, progress.describe(store, job)) if why) + surplus
+    whys = describe_drain(store, job), describe_evictions(store, job, now_ms), rollout
+    eviction_note = "".join(f"; {why}" for why in (*whys, progress.describe(store, job.stored)) if why) + surplus
     lost = describe_unknown(state, job)
     notes = f"; {lost}{eviction_note}" if lost else eviction_note
     if job.stopped:
@@ -106,7 +106,7 @@ def reason(
     if job.is_system and not job.desired:
         return f"no node is eligible: {describe_failures(nodes)}"
     if not len(job.pending):
-        placed = _describe_placed(store, job, counts, notes)
+        placed = _describe_placed(store, job.stored, counts, notes)
         return f"{_schedule_note(state, job)}{placed}{_last_exit(state, row)}"
     wanted = job.desired + job.rollout.surge
     if job.delay.until_ms > now_ms:
@@ -118,7 +118,7 @@ def reason(
         backoff_note = f"{counts.backing_off} of {wanted} allocations back off, the next for {wait_s:.1f} s more"
         # If the allocation has a local volume, `nearest` is that volume's node, even after the node was removed.
         removed = f"; {nearest.change}" if nearest and nearest.node not in store.nodes.slot_of else ""
-        return f"{backoff_note}{_last_exit(state, row)}{removed}"
+        return f"{backoff_note}{_last_exit(state, row)}{removed}{eviction_note}"
     reserved = _reservation_note(state, job, now_ms) + _cooldown_note(store, job, now_ms)
     reserved += _booking_note(store, job, now_ms)
     reserved += _nomination_note(store, job, now_ms) + _system_job_note(store, job, now_ms)
@@ -221,7 +221,7 @@ def blocking_quota(state: ClusterState, job: JobRecord) -> BlockingQuota | None:
     count = job.pending.ready_count() if job.spec.gang else min(1, job.pending.ready_count())
     if not count or not state.store.namespaces.has_quota(job.namespace):
         return None
-    ordinal = next(iter(job.pending.ready()))
+    ordinal = next(state.store.revisions.among(job, job.pending.ready()), NONE)
     held = Counter(state.store.restart_holds.quota_held_against(job, ordinal))
     for nominee in _nominees_with_quota(state.store, job, ordinal).values():
         held.update(nominee.usage)
@@ -240,15 +240,6 @@ def _nominees_with_quota(store: StateStore, job: JobRecord, ordinal: int) -> dic
     for restart in store.restart_holds.holding_quota_against(job, ordinal):  # these are counted already
         nominees.pop(restart.holder, None)
     return nominees
-
-
-def _describe_rollout(store: StateStore, job: JobRecord, now_ms: int) -> str:
-    """Describe a rollout that has stopped replacing old allocations, or return ""."""
-    if not job.rollout.is_active or (step := step_of(store, job, now_ms)).updated == job.desired:
-        return ""
-    if step.phase is Phase.CANARY:
-        return f"its rollout waits for `skerry job promote {job.id}`"
-    return f"its rollout has stalled at {step.updated} of {job.desired}" if step.phase is Phase.STALLED else ""
 
 
 def _schedule_note(state: ClusterState, job: JobRecord) -> str:
@@ -589,8 +580,9 @@ def _replacement_reason(store: StateStore, old: int, new: int) -> str:
         return "its node was lost"
     if end is not None and not stop_index:
         return "its node's lease ran out" if end.reason == ExitReason.LEASE else f"it ended: {describe_exit(end)}"
-    if attempts.version[old] < job.revision_start <= (job.version if new == NONE else attempts.version[new]):
-        return f"the job was updated to version {job.revision_start}"
+    version = store.revisions.of(job, attempts.ordinal[old]) if new == NONE else attempts.version[new]
+    if attempts.version[old] < (revision := store.jobs.revision_start_of(job, version)):
+        return f"the job was updated to version {revision}"
     return f"it was stopped at log index {stop_index}"
 
 

@@ -68,6 +68,8 @@ class ProvisionalAttempt(Struct, frozen=True, gc=False, array_like=True):
     failures: Count = 0
     """The allocation's failed attempts so far."""
     address: Ipv4Address = ""
+    runtime_digest: Annotated[bytes, Meta(max_length=16)] = b""
+    """The digest of the specification that it runs, if that is an earlier revision than the job's."""
 
 
 class JobMerge(Struct, frozen=True, gc=False, array_like=True):
@@ -79,7 +81,7 @@ class JobMerge(Struct, frozen=True, gc=False, array_like=True):
     edits: tuple[Edit, ...] = ()
     attempts: tuple[ProvisionalAttempt, ...] = ()
     runtime_digest: bytes = b""
-    """The digest of the specification that the wanted attempts run."""
+    """The digest of the job's specification in the fork."""
     virtual_ip: Count = 0
     """The offset of the virtual IP of the job's service, or 0."""
     pins: Pins = NO_PINS

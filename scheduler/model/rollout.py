@@ -1,8 +1,12 @@
 """Decide which allocations to replace next during a rolling update or a node drain.
 
 An old allocation is *ready* while it runs and passes its probes. A new one is ready only after doing so for `ready_ms`.
-At most `unavailable_max` allocations may be unavailable for any reason (Kubernetes' ``maxUnavailable``), so a broken
-revision stalls its own rollout. Allocations that are not ready are replaced at once.
+At most `unavailable_max` allocations may be unavailable for any reason (Kubernetes' ``maxUnavailable``).
+
+Replacing an old allocation that is not ready makes nothing unavailable, but it may only be failing for a moment. So new
+allocations that are not ready limit that too, as in ``cleanupUnhealthyReplicas`` of Kubernetes' deployment controller.
+A broken revision thus blocks its own rollout whatever happens to the old copies, and a fix still gets through.
+
 Drains come after the update's own replacements, and also respect the job's disruption budget. Allocations that
 are tied to the draining node cannot become ready elsewhere, so they do not wait for each other or for a surge.
 
@@ -18,6 +22,7 @@ from typing import Final
 
 import numpy as np
 from msgspec import Struct
+from msgspec.structs import replace
 from numpy.typing import NDArray
 
 from scheduler.model.lifecycle import Phase
@@ -25,10 +30,10 @@ from scheduler.model.types import UpdatePolicy
 
 
 class Fleet(Struct, frozen=True, eq=False):
-    """A job's desired allocations, as arrays indexed by ordinal."""
+    """A job's desired allocations, as arrays in the order in which they are replaced."""
 
     old: NDArray[np.bool_]
-    """The attempt belongs to an earlier revision and is not stopping yet."""
+    """The allocation has an earlier revision, whether or not it runs."""
     leaving: NDArray[np.bool_]
     """The attempt is on a draining node and is not stopping yet."""
     since_ms: NDArray[np.int64]
@@ -38,24 +43,21 @@ class Fleet(Struct, frozen=True, eq=False):
     tied: NDArray[np.bool_] | None = None
     """The allocation is or was on one draining node, the same for all, and can run nowhere else."""
     held: NDArray[np.bool_] | None = None
-    """An update may not replace the allocation now, because the service is ordered."""
-
-    def reversed(self) -> Fleet:
-        """Return a fleet without surge allocations in descending order of ordinals."""
-        tied, held = (None if flags is None else flags[::-1] for flags in (self.tied, self.held))
-        return Fleet(self.old[::-1], self.leaving[::-1], self.since_ms[::-1], tied=tied, held=held)
+    """An update may not replace the allocation now, because the service is ordered or its state is not known."""
+    revisions: NDArray[np.int64] | None = None
+    """The first version of the allocation's revision."""
 
 
 class Step(Struct, frozen=True):
     """The next action of a rollout, and its progress."""
 
     stop: tuple[int, ...]
-    """The ordinals to stop. Each is placed again once its node reports the exit."""
+    """The allocations to stop, if they run. Each is placed again once its node reports the exit."""
     moved: tuple[int, ...]
-    """The subset of `stop` that is stopped only because of a drain."""
+    """The subset of `stop` that is stopped only because of a drain. The others advance to the newest revision."""
     phase: Phase
     updated: int
-    """How many allocations run, or will run, the newest revision."""
+    """How many allocations have the newest revision."""
     ready: int
     due_ms: int | None
     """When the result may change through time alone, or None."""
@@ -67,8 +69,14 @@ class Step(Struct, frozen=True):
     """All allocations are ready, so the rollout waits for none of them and its deadline starts again."""
     tied: bool = False
     """The allocations in `moved` are tied to their node, and were stopped without waiting for replacements."""
+    unready: tuple[int, ...] = ()
+    """The first few allocations, surge allocations included, that have the newest revision and are not ready."""
+    has_ready_new: bool = False
+    """An allocation of the newest revision is ready."""
 
 
+UNREADY_MAX: Final = 16
+"""The length of `Step.unready`. Finding out why an allocation is not ready can take a look at all nodes."""
 NO_STEP: Final = Step((), (), Phase.DONE, 0, 0, None)
 
 
@@ -121,17 +129,20 @@ def next_step(
     if phase is Phase.ROLLING and deadline_ms is not None:
         due.append(deadline_ms)
     due_ms = min(due, default=None)
+    unready = tuple((~fleet.old & ~ready).nonzero()[0][:UNREADY_MAX].tolist())
+    has_ready_new = _count(ready & ~fleet.old) > 0
+    status = Step((), (), phase, updated, ready_count, due_ms, unready=unready, has_ready_new=has_ready_new)
     if updated == count and not draining and not fleet.surge:  # the common case: waiting for replacements
-        return Step(stop=(), moved=(), phase=phase, updated=updated, ready=ready_count, due_ms=due_ms)
+        return status
 
-    # Choose the allocations that the update replaces (`rolled`). Stopping one that is not ready costs no budget.
-    outdated = _replaceable(update, old, updated, promoted) & (began_ms > 0 and phase is not Phase.CANARY)
-    useless_surge = fleet.old & ~replica & ~ready
-    rolled = (outdated | useless_surge) & (began_ms > 0 and phase is Phase.ROLLING)
-    if fleet.held is not None:
-        rolled &= ~fleet.held
+    # Choose the allocations that the update replaces (`rolled`).
+    order = _worst_first(fleet, ready)
+    canaries_left = update.canary - updated if update.canary and not promoted else count
+    outdated = _first(old & (began_ms > 0 and phase is not Phase.CANARY), order, canaries_left)
     budget = update.unavailable_max - (count - _count(ready)) if update.is_rolling else count
-    rolled = _within_budget(rolled, ready, budget)
+    rolled = outdated if fleet.held is None else outdated & ~fleet.held
+    rolled = _first(rolled, order, budget + _count(old & ~ready)) | (fleet.old & ~replica & ~ready)
+    rolled = _within_budget(rolled & (began_ms > 0 and phase is Phase.ROLLING), ready, budget)
 
     # Choose the allocations that leave draining nodes (`moved`), with the budget that the update has left.
     moved = _within_budget(fleet.leaving & ~rolled, ready, budget - _count(rolled & ready))
@@ -144,23 +155,25 @@ def next_step(
     if needed:  # the disruption budget
         moved = _within_budget(moved, passes, _count(passes & ~rolled) - needed)
 
-    # Ask for surge allocations for the healthy replicas that must go, but could not be stopped in this step.
+    # Ask for surge allocations for the replicas that must go, but could not be stopped in this step.
     stays = ~(rolled | moved)
-    waiting = _count(((outdated | fleet.leaving) & passes & stays)[:count])
+    waiting = _count(((outdated | (fleet.leaving & passes)) & stays)[:count])
     surge = _surge(update, count, waiting, passes & stays, ready & stays)
     stop, moves = (tuple(flags.nonzero()[0].tolist()) for flags in (~stays, moved))
-    return Step(
-        stop=stop,
-        moved=moves,
-        phase=phase,
-        updated=updated,
-        ready=ready_count,
-        due_ms=due_ms,
-        surge=surge,
-        surge_ready=_count(ready[count:]),
-        resumes=resumes,
-        tied=tied,
-    )
+    surge_ready = _count(ready[count:])
+    return replace(status, stop=stop, moved=moves, surge=surge, surge_ready=surge_ready, resumes=resumes, tied=tied)
+
+
+def on_trial(update: UpdatePolicy, updated: int) -> UpdatePolicy:
+    """Return the limits of a rollout that has lost its unready copies to a scale-down, until a new copy is ready.
+
+    Those copies were blocking the rollout. It would now spend its budget on the good copies that were kept, perhaps on
+    the last one. Never going on would be wrong too, because they may just have been slow to start. So one copy of the
+    new revision must prove it first, as a surge allocation unless one of the `updated` replicas can.
+    """
+    if updated:  # they use up this budget
+        return replace(update, unavailable_max=min(update.unavailable_max, updated))
+    return replace(update, unavailable_max=0, surge_max=max(1, update.surge_max))
 
 
 def _surge(update: UpdatePolicy, count: int, waiting: int, passes: NDArray[np.bool_], ready: NDArray[np.bool_]) -> int:
@@ -203,11 +216,20 @@ def _progress(
     return (Phase.STALLED if now_ms >= deadline_ms else Phase.ROLLING), deadline_ms
 
 
-def _replaceable(update: UpdatePolicy, old: NDArray[np.bool_], updated: int, promoted: bool) -> NDArray[np.bool_]:
-    """Return the old allocations that may be replaced: all of them, or only enough to complete the canaries."""
-    if promoted or not update.canary:
-        return old
-    return old & (old.cumsum() <= update.canary - updated)
+def _worst_first(fleet: Fleet, ready: NDArray[np.bool_]) -> NDArray[np.intp]:
+    """Order the allocations for replacement: those that are not ready come first, starting with the latest revision.
+
+    A fix then replaces the copies of the broken revision, and not those of the stable one that fail at the same time.
+    """
+    revisions = 1 if fleet.revisions is None else fleet.revisions
+    return np.argsort(np.where(ready, 0, -revisions), kind="stable")
+
+
+def _first(wanted: NDArray[np.bool_], order: NDArray[np.intp], limit: int) -> NDArray[np.bool_]:
+    """Return the first `limit` of the `wanted` entries, taken in the given order of positions."""
+    chosen = np.zeros_like(wanted)
+    chosen[order[wanted[order]][: max(0, limit)]] = True
+    return chosen
 
 
 def _within_budget(wanted: NDArray[np.bool_], costs: NDArray[np.bool_], budget: int) -> NDArray[np.bool_]:

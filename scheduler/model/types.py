@@ -522,6 +522,29 @@ class Proportions(Struct, frozen=True, gc=False, array_like=True):
     budget_unavailable_max: Share | None = None
 
 
+_SETTINGS: dict[str, object] = {
+    "replicas": 0,
+    "priority": 0,
+    "update": AT_ONCE,
+    "preemption": "PreemptLowerPriority",
+    "cron": NO_CRON,
+    "profile": "",
+    "available_min": 0,
+    "ingress": None,
+    "egress": None,
+    "proportions": Proportions(),
+    "depends_on": (),
+    "depends_on_start": (),
+    "consistency": "strong",
+    "autoscaling": None,
+    "keep_replicas": False,
+    "estimate_ms": 0,
+    "deadline_after_ms": 0,
+    "deadline_at_ms": 0,
+}
+"""The fields of a job that can change without restarting attempts, each with a neutral value."""
+
+
 class ResolvedJob(Struct, frozen=True, gc=False, array_like=True):
     """A job with its defaults applied and units converted, as `SubmitJob` carries it."""
 
@@ -628,28 +651,12 @@ class ResolvedJob(Struct, frozen=True, gc=False, array_like=True):
 
     def runtime_spec(self) -> ResolvedJob:
         """Return the specification without the fields that can change without restarting attempts."""
-        return replace(
-            self,
-            replicas=0,
-            priority=0,
-            update=AT_ONCE,
-            preemption="PreemptLowerPriority",
-            cron=NO_CRON,
-            profile="",
-            available_min=0,
-            ingress=None,
-            egress=None,
-            proportions=Proportions(),
-            depends_on=(),
-            depends_on_start=(),
-            consistency="strong",
-            autoscaling=None,
-            keep_replicas=False,
-            estimate_ms=0,
-            deadline_after_ms=0,
-            deadline_at_ms=0,
-            batch=replace(self.batch, parallelism=None, job_timeout_seconds=None),
-        )
+        batch = replace(self.batch, parallelism=None, job_timeout_seconds=None)
+        return replace(self, batch=batch, **_SETTINGS)
+
+    def with_settings_of(self, other: ResolvedJob) -> ResolvedJob:
+        """Return this revision of a service or system job, with the fields of `other` that change in place."""
+        return replace(self, **{name: getattr(other, name) for name in _SETTINGS})
 
     @property
     def exclusive_cpus(self) -> int:

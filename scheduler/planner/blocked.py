@@ -32,7 +32,7 @@ _RETRY_BATCH: Final = 8
 
 def job_key(job: JobRecord) -> Hashable:
     """Return a key that changes when the job is updated, or when a backoff ends, which no stamp shows."""
-    return job.number, job.version, job.pending.backing_off()
+    return job.number, job.version, job.revision_start, job.pending.backing_off()
 
 
 class _Blocked:
@@ -92,7 +92,9 @@ class BlockedEvals:
 
     def block(self, job: JobRecord, cause: BlockCause) -> bool:
         """Block a job and its class, and park the job if the queue is long. Return whether anything changed."""
-        parks = self._is_queue_long()
+        revisions = self._state.store.revisions
+        # The queue holds jobs, and another revision of this one may still fit.
+        parks = self._is_queue_long() and (cause == "foreign" or len(revisions.waiting(job.stored)) < 2)
         if not parks and (cause == "foreign" or job_key(job) in self._by_cause[cause].jobs):
             return False
         blocked = self._current(cause)

@@ -34,6 +34,7 @@ class NamespaceShares:
     def __init__(self, store: StateStore, tracker: InFlightTracker, total: Amounts) -> None:
         self._namespaces = store.namespaces
         self._attempts = store.attempts
+        self._revisions = store.revisions
         self._tracker = tracker
         self._total = total
         self._limited = len(store.namespaces.named) > 0
@@ -44,13 +45,10 @@ class NamespaceShares:
     def _usage_of(self, namespace: str) -> Amounts:
         if self._in_flight is None:
             self._in_flight = Usage()
-            for name, count in self._tracker.counts():
-                if (job := self._tracker.job(name)) is not None:
-                    self._in_flight.add(job.namespace, job.usage, count)
-                    if self._namespaces.has_quota(job.namespace):
-                        self._in_flight.add(
-                            job.namespace, lost_quota.credit(job, self._attempts, self._tracker.of(name))
-                        )
+            for job, ordinals in self._tracker.by_record().items():
+                self._in_flight.add(job.namespace, job.usage, len(ordinals))
+                if self._namespaces.has_quota(job.namespace):
+                    self._in_flight.add(job.namespace, lost_quota.credit(job, self._attempts, ordinals))
         return self._namespaces.usage.combined(namespace, self._in_flight)
 
     def charge(self, job: JobRecord, count: int) -> None:
@@ -74,7 +72,8 @@ class NamespaceShares:
         For a gang, return all ready members or none.
         """
         in_flight = self._tracker.of(job.id)
-        heirs = [ordinal for ordinal in lost_quota.heirs(job, self._attempts) if ordinal not in in_flight]
+        lost = self._revisions.among(job, lost_quota.heirs(job, self._attempts))
+        heirs = [ordinal for ordinal in lost if ordinal not in in_flight]
         if job.spec.gang:
             left = self.quota_left(job, lost_quota.credit(job, self._attempts, heirs, held)) or 0
             return dict.fromkeys(job.pending.ready()) if left >= job.pending.ready_count() else {}

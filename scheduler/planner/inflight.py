@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 
 from scheduler.engine.assume_cache import Assumption
 from scheduler.model.commands import Placement
@@ -19,6 +19,7 @@ class InFlightPlacement(Assumption, frozen=True):
     """The assumption for one in-flight placement."""
 
     record: JobRecord
+    """The record of the allocation's revision."""
     ordinal: int
     version: int
     """The job's version when the placement was assumed."""
@@ -93,9 +94,15 @@ class InFlightTracker:
         self._ordinals.clear()
         self.on_node.clear()
 
-    def counts(self) -> list[tuple[str, int]]:
-        """Return (job id, number of allocations in flight) pairs."""
-        return [(job, len(ordinals)) for job, ordinals in self._ordinals.items()]
+    def by_record(self) -> Mapping[JobRecord, Collection[int]]:
+        """Return the ordinals in flight by the record of their revision."""
+        found: dict[JobRecord, Collection[int]] = {}
+        for name, ordinals in self._ordinals.items():
+            if (job := self.job(name)) is not None and not job.has_revisions:
+                found[job] = ordinals
+            elif job is not None:
+                found |= self._state.store.revisions.grouped(job, ordinals)
+        return found
 
     def lowest_priority(self) -> int:
         """Return the lowest priority in flight, or `PRIORITY_MAX` if there is none."""
@@ -113,11 +120,13 @@ class InFlightTracker:
             return []  # entries become invalid only when the state changes
         self._index = index
         names, ended = self._state.store.nodes.names, list[AttemptKey]()
-        jobs = {name: self.job(name) for name in self._ordinals}
+        jobs, revisions = {name: self.job(name) for name in self._ordinals}, self._state.store.revisions
         for key, entry in self._by_key.items():
             placement = in_flight.get(key)
             is_in_flight = placement is not None and placement.node == names[entry.slot]
-            if not is_in_flight or jobs[entry.job] is not entry.record or not entry.is_valid():
+            job = jobs[entry.job]
+            record = job and revisions.record(job, entry.ordinal)
+            if not is_in_flight or record is not entry.record or not entry.is_valid():
                 ended.append(key)
         return [self.remove(key) for key in ended]
 
@@ -132,5 +141,6 @@ class InFlightTracker:
                     name, _, ordinal = placement.allocation.rpartition(".")
                     job = self.job(name)
                     if job is not None and int(ordinal) in job.pending:
-                        found.append((key, placement, job, int(ordinal)))
+                        record = self._state.store.revisions.record(job, int(ordinal))
+                        found.append((key, placement, record, int(ordinal)))
         return found

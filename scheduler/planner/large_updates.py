@@ -87,7 +87,7 @@ def replacements(store: StateStore, job: JobRecord) -> Iterator[int]:
 
 def _is_replacement(store: StateStore, job: JobRecord, ordinal: int) -> bool:
     row = job.newest_row(ordinal)
-    if row == NONE or store.attempts.version[row] >= job.revision_start:
+    if row == NONE or not store.attempts.version[row] < job.revision_start == store.revisions.of(job, ordinal):
         return False
     # Growth is not held, so it must take its turn by fair share if other jobs are pending.
     return len(store.jobs.pending) == 1 or Counter(job.usage) <= Counter(store.attempts.usage(row))
@@ -102,7 +102,7 @@ def fits_beside_holds(
         for hold in holds:
             if hold.kind is not HoldKind.RESTART:
                 return False
-            if number != job.number:
+            if number != job.number or store.revisions.of(job, hold.ordinal) != job.revision_start:
                 has_other_holders = True
             elif hold.ordinal not in (SHARED, ordinal) and hold.ordinal not in in_flight:
                 count += 1  # where the job can run, none of its holds claims more than one allocation needs

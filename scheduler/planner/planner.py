@@ -13,6 +13,7 @@ The code uses these terms:
 
     slot       a node's index in the arrays
     ordinal    an allocation's index in its job
+    job        in a cycle, the record of one revision, which gets a turn of its own (`scheduler.state.revisions`)
     ready      of a pending allocation: not in backoff
     in flight  of a placement: planned, but not yet applied
     hold       capacity that the state sets aside for a pending allocation (`scheduler.state.holds` lists the kinds)
@@ -214,10 +215,10 @@ class SchedulingCycle:
         Their nodes are already chosen and assumed, so this only decides whether to propose them yet. Proposing one too
         early would cost it its nomination, because apply releases the nomination of a rejected placement.
         """
-        gangs: dict[int, list[Placement]] = {}
+        gangs: dict[JobRecord, list[Placement]] = {}
         self._note_later_nominations(nominated)
         for placement in nominated:
-            job, ordinal = self._state.store.locate(placement.allocation)
+            job, ordinal = self._state.store.locate_revision(placement.allocation)
             if job is None:
                 continue
             if is_local is not None and not is_local(job.id):
@@ -227,15 +228,14 @@ class SchedulingCycle:
             if key in self._skip:
                 continue
             if job.spec.gang:
-                gangs.setdefault(job.number, []).append(placement)
+                gangs.setdefault(job, []).append(placement)
                 continue
             # The allocation may be in backoff again: its lost node may have returned and reported a failure.
             if job.pending.is_ready(ordinal) and self._admit_nominated(job, [placement]):
                 self.placements.append(placement)
             else:
                 self._note_nominees(job, [placement])
-        for number, members in gangs.items():
-            job = self._state.store.jobs.by_number[number]
+        for job, members in gangs.items():
             if self._state.store.has_stopping_member(job):
                 continue
             # If a higher priority took one member's node, propose the rest: apply rejects them and drops their
@@ -280,7 +280,9 @@ class SchedulingCycle:
         """Place the nominated allocations of one priority on other nodes that have become free. They do not preempt."""
         searched = self._planner.searched_nominees
         # All replicas must use one order, or two could each leave a free node to the other's job.
-        for job, nominated in sorted(self._nominees.get(priority, {}).items(), key=lambda item: item[0].number):
+        nominees = self._nominees.get(priority, {})
+        for job in sorted(nominees, key=lambda job: (job.number, job.revision_start)):
+            nominated = nominees[job]
             if self.budget <= 0 or self.move_searches <= 0:
                 return
             untried = [placement for placement in nominated if placement.allocation not in searched]
@@ -478,8 +480,10 @@ class SchedulingCycle:
             with jobs.guard(job, "planning"):
                 if is_local is not None and not is_local(name):
                     self._block(job, "foreign")
-                elif not self._skip_if_blocked(job):
-                    self._schedule_job(job, turn_limit, share_limit, movable=movable)
+                    continue
+                for record in self._state.store.revisions.waiting(job):
+                    if self.budget > 0 and not self._skip_if_blocked(record):
+                        self._schedule_job(record, turn_limit, share_limit, movable=movable)
 
     def _schedule_system_jobs(
         self, priority: int, is_local: Callable[[str], bool] | None, left_out: Collection[str]
@@ -490,8 +494,8 @@ class SchedulingCycle:
             if job.spec.priority != priority or job.namespace in left_out or (is_local and not is_local(job.id)):
                 continue
             with jobs.guard(job, "planning"):
-                if self._awaits_turn(job):
-                    self._schedule_job(job, FAIR_SHARE, share_limit=None, movable=False)
+                for record in filter(self._awaits_turn, self._state.store.revisions.waiting(job)):
+                    self._schedule_job(record, FAIR_SHARE, share_limit=None, movable=False)
             if self.budget <= 0:
                 break
         if len(self.placements) == placed_before:
@@ -508,7 +512,7 @@ class SchedulingCycle:
             queued = jobs.by_id[name]
             if queued.spec.priority >= job.spec.priority and (is_local is None or is_local(name)):
                 with jobs.guard(queued, "planning"):
-                    if self._awaits_turn(queued):
+                    if any(map(self._awaits_turn, self._state.store.revisions.waiting(queued))):
                         return
         for nominee in self._planner.nominee_classes(job.spec.priority):
             with jobs.guard(nominee, "planning"):
@@ -596,16 +600,20 @@ class SchedulingCycle:
         """Try the job with the reservation first. If it does not fit yet, withhold its capacity from later jobs."""
         job = reservation.job
         self.restarts.reach(job.spec.priority)
-        if self._planner.tracker.of(job.id):
+        if self._is_in_flight(job):
             return  # its placements are in flight, so their capacity is assumed already
         if (is_local is None or is_local(job.id)) and not self._skip_if_blocked(job):
             self._schedule_job(job, limit=1, share_limit=None, movable=False)
-            if self._planner.tracker.of(job.id):
+            if self._is_in_flight(job):
                 return
         assumptions = self._planner.reserved_requests.assumptions(reservation, self._request_for(job))
         self._reserved.append((reservation, assumptions))
         self._scope.assume(assumptions)
         self._scope.mark_withheld(assumptions)
+
+    def _is_in_flight(self, job: JobRecord) -> bool:
+        """Return whether a placement of the record's revision is in flight or nominated."""
+        return next(self._state.store.revisions.among(job, self._planner.tracker.of(job.id)), None) is not None
 
     def _still_reserved(self) -> list[Assumption]:
         """Return the assumptions of the reservations that are not lent to the current job."""
@@ -995,12 +1003,12 @@ class SchedulingCycle:
 
         If any member needs preemption, all members are nominated until the victims have exited.
         """
-        tracker, request = self._planner.tracker, self._request_for(job)
+        request = self._request_for(job)
         keys = {
             ordinal: (job.allocation(ordinal), next_attempt(job, self._state.store.attempts, ordinal))
             for ordinal in job.pending.ready()
         }
-        if tracker.of(job.id) or any(key in self._skip for key in keys.values()):
+        if self._is_in_flight(job) or any(key in self._skip for key in keys.values()):
             return
         if job.pending.backing_off() or self._state.store.has_stopping_member(job):
             return
@@ -1191,9 +1199,9 @@ class SchedulingCycle:
         return replace(request, shard=(owner, store.shards.owned_by(owner, store.nodes.names)))
 
     def _unplaced(self, job: JobRecord, among: Iterable[int] | None = None) -> Iterator[tuple[AttemptKey, int]]:
-        """Yield (key, ordinal) for the job's ready allocations that are neither in flight nor skipped."""
+        """Yield (key, ordinal) for the revision's ready allocations that are neither in flight nor skipped."""
         in_flight = self._planner.tracker.of(job.id)
-        for ordinal in job.pending.ready() if among is None else among:
+        for ordinal in self._state.store.revisions.among(job, job.pending.ready() if among is None else among):
             if ordinal not in in_flight and (not self._heirs or ordinal in self._heirs):
                 key = job.allocation(ordinal), next_attempt(job, self._state.store.attempts, ordinal)
                 if key not in self._skip:
@@ -1559,7 +1567,7 @@ class Planner:
             self._with_spread, self._nominee_classes = {}, {}
             store = self.state.store
             for placement in self._nominated[1].values():
-                job, _ = store.locate(placement.allocation)
+                job, _ = store.locate_revision(placement.allocation)
                 if job is None:
                     continue
                 if not job.is_system and _has_built_in_profile(store, job):

@@ -52,14 +52,14 @@ class WithheldRestarts:
         self._reached: dict[RestartHold, None] = {}
         """The holds that the current priority must respect, including those that keep only quota."""
         self._assumed: dict[RestartHold, Assumption] = {}
-        self._by_job: dict[int, dict[int, RestartHold]] = {}
+        self._by_job: dict[JobRecord, dict[int, RestartHold]] = {}
         self._shared: dict[int, list[RestartHold]] = {}
         """By job number, the shared holds on nodes. They stay whole for the cycle, although placements use them up."""
         self._lent: dict[RestartHold, Assumption] = {}
         """The shared holds of the job whose turn it is."""
         for hold in waiting:
             if hold.ordinal != SHARED:
-                self._by_job.setdefault(hold.job.number, {})[hold.ordinal] = hold
+                self._by_job.setdefault(hold.job, {})[hold.ordinal] = hold
             elif hold.slot != NONE:
                 self._shared.setdefault(hold.job.number, []).append(hold)
 
@@ -76,12 +76,12 @@ class WithheldRestarts:
             self._scope.assume([assumption])
 
     def of(self, job: JobRecord) -> Mapping[int, RestartHold]:
-        """Return the job's holds by ordinal."""
-        return self._by_job.get(job.number, {})
+        """Return the holds of a record's revision by ordinal."""
+        return self._by_job.get(job, {})
 
     def note_placed(self, job: JobRecord, ordinal: int, slot: int = NONE) -> None:
         """Drop the hold of an allocation that has been planned on the node in `slot`."""
-        if self._by_job and (hold := self._by_job.get(job.number, {}).pop(ordinal, None)):
+        if self._by_job and (hold := self._by_job.get(job, {}).pop(ordinal, None)):
             del self._reached[hold]
             if hold.slot == NONE:
                 return

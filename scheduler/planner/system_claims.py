@@ -28,6 +28,7 @@ from scheduler.state.apply.placement.system_claims import (
     without_spare,
 )
 from scheduler.state.store import StateStore
+from scheduler.state.tables.allocations import NONE
 from scheduler.state.tables.jobs import JobRecord
 
 NODES_PER_REFRESH: Final = 16
@@ -159,7 +160,8 @@ class SystemClaims:
     def _evaluate(self, store: StateStore, slot: int, now_ms: int) -> bool:
         """Evaluate the claims on one node, and return whether they have changed."""
         current, has_changed = without_spare(store, slot, plan_apply.system_claims_on(store, slot, now_ms)), False
-        for job, claims in self._by_job.items():
+        for claimant, claims in self._by_job.items():
+            job = store.revisions.record(claimant, claimant.ordinal_on.get(slot, NONE))
             claim, before = current.get(job), claims.on(slot)
             claims.is_claimed[slot] = claim is not None
             claims.fits_now[slot] = claim is not None and fits_now(store, job, slot, current, now_ms)

@@ -360,7 +360,8 @@ class Fork:
     def _attempt(self, job: JobRecord, row: int) -> ProvisionalAttempt:
         store, attempts = self.state.store, self.state.store.attempts
         end = attempts.exits.get(row)
-        wanted = not attempts.stop_index[row] and attempts.version[row] >= job.revision_start
+        record = store.revisions.record(job, attempts.ordinal[row])
+        wanted = not attempts.stop_index[row] and attempts.version[row] >= record.revision_start
         held = map(port_number, attempts.ports.get(row, ()))
         return ProvisionalAttempt(
             ordinal=attempts.ordinal[row],
@@ -375,6 +376,7 @@ class Fork:
             ended_ms=attempts.ended_ms[row],
             failures=attempts.failures[row],
             address=store.address_of(row),
+            runtime_digest=runtime_digest(record.spec) if record.revision_start < job.revision_start else b"",
         )
 
 

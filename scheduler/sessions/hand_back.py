@@ -43,7 +43,7 @@ class _RecentRoom:
         self.view = replace(state.cluster_view(absent), scorers=())
         self._generations = list(self.view.generations)
         self._time_ms = state.store.command_time_ms
-        self._masks: dict[tuple[int, int], tuple[Mask, Mask]] = {}
+        self._masks: dict[tuple[int, ...], tuple[Mask, Mask]] = {}
 
     def is_usable(self, store: StateStore) -> bool:
         # Parts of the view follow the state, and must still match its arrays.
@@ -53,7 +53,7 @@ class _RecentRoom:
 
     def nodes_for(self, job: JobRecord) -> tuple[Mask, Mask]:
         """Return (the nodes that suit the job, those that also have room). Both ignore pod affinity and spread."""
-        key, view = (job.number, job.version), self.view
+        key, view = (job.number, job.version, job.revision_start), self.view
         if key not in self._masks:
             request = request_for(job, view.resources)
             masks = filters.node_masks(view, request, view.used)
@@ -70,9 +70,10 @@ _recent_room: Final[WeakKeyDictionary[StateStore, _RecentRoom]] = WeakKeyDiction
 def wants_back(state: ClusterState, row: int, absent: Sequence[str]) -> bool:
     """Return `Assignment.hand_back` for a live attempt. For a crash loop, this filters all nodes."""
     store = state.store
-    attempts, job = store.attempts, store.job_of(row)
+    attempts = store.attempts
     if not attempts.awaits_restart(row):
         return False
+    job = store.revisions.record(store.job_of(row), attempts.ordinal[row])
     if job.progress.closed:  # a work queue that starts nothing more
         return True
     if job.is_pinned:
@@ -93,7 +94,8 @@ def wants_back(state: ClusterState, row: int, absent: Sequence[str]) -> bool:
 def _has_other_node(state: ClusterState, row: int, absent: Sequence[str], *, may_wait: bool) -> bool:
     """Return whether another node can take the allocation now or, if it `may_wait`, after its batch work."""
     store = state.store
-    job, own_slot, ordinal = store.job_of(row), store.attempts.node[row], store.attempts.ordinal[row]
+    own_slot, ordinal = store.attempts.node[row], store.attempts.ordinal[row]
+    job = store.revisions.record(store.job_of(row), ordinal)
     room = _recent_room.get(store)
     if room is None or not room.is_usable(store):
         room = _recent_room[store] = _RecentRoom(state, absent)

@@ -40,7 +40,8 @@ class ClaimQuota:
         if store.holds.has(job, (HoldKind.RESTART,)):
             stored = store.jobs.by_number[job.number]  # a forecast may ask about a revision that is not stored yet
             holds = (hold for hold in self._holds_of(stored) if hold.ordinal != SHARED)
-            own = next((hold for hold in holds if ordinal == NONE or hold.is_for(stored, ordinal)), None)
+            holder = store.revisions.record(stored, ordinal)
+            own = next((hold for hold in holds if ordinal == NONE or hold.is_for(holder, ordinal)), None)
             return self._held_by_others(job, own)
         key = job.namespace, job.spec.priority
         if key not in self._held:

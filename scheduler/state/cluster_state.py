@@ -155,6 +155,8 @@ class ClusterState(ABC):
             # Examining a system job for its dependents counts its allocations on all nodes.
             if may_differ:
                 changed += [jobs.by_number[number].id for number in jobs.system]
+                for number in sorted(jobs.system.keys() & jobs.rolling.keys()):
+                    deployment.follow_count(self.store, jobs.by_number[number], jobs.history.now_us // 1000)
         if jobs.awaited_by:
             if isinstance(result, JobResult):
                 changed.append(result.job)

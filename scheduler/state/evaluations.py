@@ -18,7 +18,7 @@ from scheduler.state.tables.jobs import JobRecord
 def due_ms(job: JobRecord, attempts: AttemptTable, ordinal: int) -> int | None:
     """Return when allocation `ordinal` may get its next attempt: Unix milliseconds, 0 for now, or None for never.
 
-    The first matching rule applies:
+    `job` is the record of the allocation's revision (`scheduler.state.revisions`). The first matching rule applies:
 
     1. Never, if the job is stopped, quarantined, a failed gang or not yet due, if it waits for dependencies, or if
        the allocation is surplus or not admitted (`_is_admitted`).
@@ -55,11 +55,11 @@ def split_due(job: JobRecord, attempts: AttemptTable, ordinals: Int64s) -> tuple
     never[tried] = IS_HOLDING[states]
     ended, states = tried[~IS_LIVE[states]], states[~IS_LIVE[states]]
     rows = job.newest[ordinals[ended]]
-    superseded = (attempts.version.gather(rows) < job.current_from) | (attempts.stop_index.gather(rows) > 0)
-    superseded |= attempts.epoch.gather(rows) <= job.runs.start_index
-    now[ended] = superseded
+    is_earlier = attempts.version.gather(rows) < job.current_from
+    superseded = (attempts.stop_index.gather(rows) > 0) | (attempts.epoch.gather(rows) <= job.runs.start_index)
+    now[ended] = superseded if job.rollout.is_active else superseded | is_earlier  # it may still have that revision
     if not should_restart(job.policy, AllocationState.COMPLETE, 0, 0):
-        never[ended] = ~superseded & (states == STATE_CODE[AllocationState.COMPLETE])
+        never[ended] = ~superseded & ~is_earlier & (states == STATE_CODE[AllocationState.COMPLETE])
     if job.delay.until_ms:
         return ordinals[:0], ordinals[~never]
     return ordinals[now], ordinals[~now & ~never]

@@ -43,6 +43,7 @@ from scheduler.state.blame import WorkingOn, blame
 from scheduler.state.claims import Claim, FreeCapacity
 from scheduler.state.estimates import NEVER, Estimates
 from scheduler.state.pages import Objects, Section, Value
+from scheduler.state.revisions import AllocationRevisions
 from scheduler.state.spare import reduced_claims
 from scheduler.state.tables.allocations import NONE, AttemptTable
 from scheduler.state.tables.jobs import JobRecord, JobTable
@@ -126,6 +127,7 @@ class RestartHold(Struct, frozen=True, eq=False):
     """A restart hold that is in force."""
 
     job: JobRecord
+    """The record of the allocation's revision."""
     version: int
     """The job's version when the hold was evaluated."""
     ordinal: int
@@ -165,11 +167,11 @@ class RestartHold(Struct, frozen=True, eq=False):
         A gang is placed as a whole. And in an ordered update, an allocation that waits for its turn must not keep out
         the one that it waits for. Nor may one that lacks quota keep out one that inherits quota from a lost attempt.
         """
+        if self.ordinal == SHARED:  # for all revisions
+            return self.job.stored is job.stored
         if self.job is not job:
             return False
-        if self.lacks_quota:
-            return True
-        return job.spec.gang or self.ordinal == SHARED or not (self.is_tied or self.ordinal in job.pending)
+        return self.lacks_quota or job.spec.gang or not (self.is_tied or self.ordinal in job.pending)
 
 
 def respected_by(job: JobRecord, ordinal: int, holds: Sequence[RestartHold]) -> list[RestartHold]:
@@ -240,6 +242,7 @@ class Holds:
         self._attempts = attempts
         self._namespaces = namespaces
         self._estimates = Estimates(jobs, nodes, attempts)
+        self.revisions = AllocationRevisions(jobs, attempts)
         self._is_being_vacated = is_being_vacated
         self._restarts_on = restarts_on
 
@@ -432,11 +435,11 @@ class Holds:
         return sorted(dict.fromkeys(slots))
 
     def on_node(self, slot: int, kinds: Collection[HoldKind]) -> Iterator[tuple[JobRecord, Hold]]:
-        """Yield the holds of these kinds on a node, in the same order on every replica."""
+        """Yield the holds of these kinds on a node with their revisions' records, in one order on every replica."""
         for number, holds in sorted(self.on.get(slot, {}).items()):
             for hold in holds:
                 if hold.kind in kinds:
-                    yield self._jobs.by_number[number], hold
+                    yield self.revisions.record(self._jobs.by_number[number], hold.ordinal), hold
 
     def _is_current(self, job: JobRecord, hold: Hold) -> bool:
         """Return whether the allocation still waits, and neither its job nor the node has changed."""
@@ -482,6 +485,7 @@ class Holds:
     def _reservation_of(self, number: int) -> Reservation | None:
         job, holds = self._jobs.by_number[number], self.of(number, HoldKind.RESERVATION)
         with WorkingOn(job.id):
+            job = self.revisions.record(job, holds[0].ordinal)
             return Reservation(job, tuple(holds)) if all(self._is_current(job, hold) for hold in holds) else None
 
     def bookings_on(self, slot: int, end_ms: int, select: Callable[[int], bool]) -> list[tuple[JobRecord, Hold]]:
@@ -607,7 +611,7 @@ class Holds:
             # An allocation that also has a nomination here was handled above, and must not count twice.
             if not any(holder is restart.job and hold.ordinal == restart.ordinal for holder, hold in counted):
                 free.take([self.claim_of(restart.sized_as)])
-        if any(restart.job is job and (restart.ordinal == SHARED or restart.lacks_quota) for restart in restarts):
+        if any((own.ordinal == SHARED or own.lacks_quota) and own.is_shared_within(job) for own in restarts):
             return free
         # The capacity was freed for this allocation, or by it, so no later hold may keep it out.
         if not is_nominated and not any(restart.is_for(job, ordinal) for restart in restarts):
@@ -637,7 +641,8 @@ class Holds:
         leaving = []
         for row in sorted(self._nodes.rows[slot]):
             owner = self._jobs.by_number[self._attempts.job[row]]
-            is_updated = self._attempts.version[row] < owner.revision_start and not owner.stopped
+            revision = self.revisions.of(owner, self._attempts.ordinal[row])
+            is_updated = self._attempts.version[row] < revision and not owner.stopped
             keeps_its_place = is_updated and owner.spec.priority >= job.spec.priority
             if self._attempts.stop_index[row] and not keeps_its_place:
                 leaving.append(row)

@@ -44,7 +44,7 @@ from scheduler.model.types import ALL_POOLS, Capacity, NodeState, ResolvedJob
 from scheduler.state.blame import WorkingOn
 from scheduler.state.claims import FreeCapacity
 from scheduler.state.evaluations import expects_attempt
-from scheduler.state.holds import SHARED, Hold, HoldKind, Holds, RestartHold, respected_by
+from scheduler.state.holds import ALL_KINDS, SHARED, Hold, HoldKind, Holds, RestartHold, respected_by
 from scheduler.state.shared_places import SharedPlaces, concurrency
 from scheduler.state.tables.allocations import NONE, AttemptTable
 from scheduler.state.tables.jobs import JobRecord, JobTable
@@ -218,6 +218,7 @@ class RestartHolds(Struct, frozen=True):
     def will_be_held_against(self, job: JobRecord, row: int) -> bool:
         """Return whether a stopping attempt's place will pass to a new revision that `job` does not outrank."""
         owner, ordinal = self.jobs.by_number[self.attempts.job[row]], self.attempts.ordinal[row]
+        owner = self.holds.revisions.record(owner, ordinal)
         if owner.stopped or owner.spec.priority < job.spec.priority or not self._is_updated(owner, row):
             return False
         is_inherited = owner.wants(ordinal) or self._is_reshaped(owner, row)
@@ -394,12 +395,13 @@ class RestartHolds(Struct, frozen=True):
         """Return the stored holds that are in force. An update leaves many equal ones, which are evaluated once."""
         evaluated: dict[tuple[int, ...], RestartHold | None] = {}
         active = []
-        for job, stored in holds:
-            with WorkingOn(job.id):
+        for holder, stored in holds:
+            with WorkingOn(holder.id):
+                job = self.holds.revisions.record(holder, stored.ordinal)
                 if not self.is_awaited(job, stored):
                     continue
                 version = self.attempts.version[stored.predecessor_row(job)]
-                key = job.number, stored.slot, version, stored.ordinal if job.is_pinned else NONE
+                key = job.number, job.revision_start, stored.slot, version, stored.ordinal if job.is_pinned else NONE
                 if key not in evaluated:
                     evaluated[key] = self._active(job, stored)
             if (hold := evaluated[key]) is not None:
@@ -509,7 +511,7 @@ class RestartHolds(Struct, frozen=True):
         held = Usage()
         for holder, count in self.holds.restarting(job.namespace):
             held.add(job.namespace, holder.usage, count + holder.replicas if self.holds.shared(holder) else count)
-            if holder.rollout.is_active and holder.spec.update.auto_rollback:
+            if holder.has_revisions:
                 # A hold may have the size of an earlier revision. Counting the largest of them too errs safely.
                 largest = Counter[str]()
                 for revision in self.jobs.revisions.get(holder.number) or ():
@@ -523,7 +525,7 @@ class RestartHolds(Struct, frozen=True):
         if len(by_job) != 1 or job.number not in by_job or not needs_only_amounts(job):
             return False
         for hold in by_job[job.number]:
-            if hold.kind is not HoldKind.RESTART:
+            if hold.kind is not HoldKind.RESTART or self.holds.revisions.of(job, hold.ordinal) != job.revision_start:
                 return False
             count += hold.ordinal != SHARED
         # Where the job can run, none of its holds claims more than one allocation needs.
@@ -532,10 +534,9 @@ class RestartHolds(Struct, frozen=True):
     def is_network_ample(self, job: JobRecord, slot: int, count: int) -> bool:
         """Return True if `leaves_network` would be true even if all holds on the node were in force."""
         addresses = ports = 0
-        for number, holds in self.holds.on.get(slot, {}).items():
-            holder = self.jobs.by_number[number]
-            addresses += len(holds) * holder.needs_address
-            ports += len(holds) * holder.dynamic_ports
+        for holder, _ in self.holds.on_node(slot, ALL_KINDS):
+            addresses += holder.needs_address
+            ports += holder.dynamic_ports
         return self._has_network(job, slot, count, addresses, ports)
 
     def leaves_network(self, job: JobRecord, slot: int, holds: Sequence[RestartHold], count: int) -> bool:

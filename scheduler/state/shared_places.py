@@ -79,6 +79,7 @@ class SharedPlaces(Struct, frozen=True):
 
     def are_awaited(self, job: JobRecord) -> bool:
         """Return whether an allocation of the job is pending, or will be in the course of its update."""
+        job = job.stored
         if len(job.pending):
             return True
         if job.stopped or job.quarantine or job.gang_failed:

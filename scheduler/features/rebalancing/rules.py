@@ -87,7 +87,7 @@ def _check_round(store: StateStore, command: Rebalance) -> Rejection | None:
     if command.strategy != "defragment" and not command.beneficiary:
         return None
     (job, ordinal), rows = (
-        store.locate(command.beneficiary),
+        store.locate_revision(command.beneficiary),
         [store.find(move.allocation, move.epoch) for move in moves],
     )
     if job is None or not may_benefit(job, command.pool) or any(move.source != moves[0].source for move in moves):

@@ -141,7 +141,7 @@ def _set_job_back(store: StateStore, job: JobRecord, move: Callable[[int], int],
     """Move a job's timers. The periodic controller rewinds `cursor_ms` itself, and a gang restarts its own timer."""
     recent_ms = tuple(at_ms for at_ms in job.runs.recent_ms if forget_after_ms is None or at_ms <= forget_after_ms)
     status = replace(job.status, time_ms=move(job.status.time_ms))
-    rollout = replace(job.rollout, resumed_ms=move(job.rollout.resumed_ms))
+    rollout = replace(job.rollout, resumed_ms=move(job.rollout.resumed_ms), failing_ms=move(job.rollout.failing_ms))
     runs = replace(job.runs, due_ms=move(job.runs.due_ms), recent_ms=recent_ms)
     if (status, rollout, runs) != (job.status, job.rollout, job.runs):
         job.status, job.rollout, job.runs = status, rollout, runs

@@ -150,6 +150,12 @@ class RolloutProgress(Struct, frozen=True, gc=False, array_like=True):
     """When the rollout was last promoted, or went on with nothing to wait for. Its timeout counts from then."""
     surge: int = 0
     """How many allocations the job has in addition to its replicas, for a rollout or drain."""
+    revisions: tuple[tuple[int, int], ...] = ()
+    """`JobRecord.revisions` in run-length encoding, as (revision, count)."""
+    failing_ms: int = 0
+    """Since when allocations of the new revision fail to run or to fit through its own fault, or 0."""
+    on_trial: bool = False
+    """A scale-down has removed new allocations that were not ready. See `scheduler.model.rollout.on_trial`."""
 
 
 class PeriodicRuns(Struct, frozen=True, gc=False, array_like=True):
@@ -258,6 +264,7 @@ def _share_values(row: JobRow) -> JobRow:
 
 
 _NOTHING: Final = Capacity(0, 0, 0)
+NO_REVISIONS: Final = np.empty(0, dtype=np.int64)
 
 
 class JobRecord(Struct, eq=False, gc=False):
@@ -293,6 +300,10 @@ class JobRecord(Struct, eq=False, gc=False):
     per_node: NodeCounts = field(default_factory=NodeCounts)
     """Live attempts by node slot."""
     pending: PendingAllocations = field(default_factory=PendingAllocations)
+    revisions: Int64s = field(default_factory=lambda: NO_REVISIONS)
+    """During a rollout, the first version of each allocation's revision by ordinal, or 0 if it is not wanted."""
+    source: JobRecord | None = None
+    """For a revision record, the job's stored record. See `scheduler.state.revisions`."""
 
     id: str = ""
     namespace: str = ""
@@ -368,6 +379,44 @@ class JobRecord(Struct, eq=False, gc=False):
             (tried,) = (self.newest[self.wanted :] != _NONE).nonzero()
             self.newest = self.newest[: self.wanted + int(tried.max(initial=-1)) + 1].copy()
 
+    def assign(self, revisions: Int64s) -> None:
+        """Set the revisions of the allocations. The caller saves the job."""
+        if not len(revisions) and not len(self.revisions):
+            return  # so that the job goes on sharing `NO_ROLLOUT`
+        starts = np.flatnonzero(np.diff(revisions, prepend=_NONE))
+        runs = zip(revisions[starts].tolist(), np.diff(starts, append=len(revisions)).tolist(), strict=True)
+        self.revisions, self.rollout = revisions, replace(self.rollout, revisions=tuple(runs))
+
+    def assigned(self, ordinals: Int64s) -> Int64s:
+        """Return the entries of `revisions`, and 0 for ordinals that have none."""
+        revisions, is_known = np.zeros(len(ordinals), dtype=np.int64), ordinals < len(self.revisions)
+        revisions[is_known] = self.revisions[ordinals[is_known]]
+        return revisions
+
+    def end_rollout(self) -> None:
+        """Forget the rollout, apart from its surge allocations. The caller saves the job."""
+        self.revisions, self.rollout = NO_REVISIONS, RolloutProgress(surge=self.rollout.surge)
+
+    @property
+    def stored(self) -> JobRecord:
+        """The job's record in its table, which is the one to change."""
+        return self.source or self
+
+    @property
+    def has_revisions(self) -> bool:
+        """Whether allocations may have an earlier revision than the job."""
+        return self.rollout.is_active or self.status.kept_from > 0
+
+    @property
+    def attempt_version(self) -> int:
+        """The version of the attempts that are placed by this record."""
+        return self.version if self.source is None else self.revision_start
+
+    @property
+    def ordinals(self) -> Int64s:
+        """The ordinals of the desired allocations: the replicas, followed by the surge allocations."""
+        return np.array(list(self.ordinal_on.values()), dtype=np.int64) if self.is_system else np.arange(self.wanted)
+
     @property
     def wanted(self) -> int:
         """The number of desired allocations: the replicas, followed by the surge allocations."""
@@ -436,6 +485,11 @@ class JobRecord(Struct, eq=False, gc=False):
         return self.is_system or has_local_volumes(self.spec.workload.task)
 
     @property
+    def may_surge(self) -> bool:
+        """Whether a further copy can run beside the replicas, and stand in for any of them."""
+        return not (self.is_pinned or self.spec.gang or self.spec.ordered or self.spec.kubernetes_kind == "StatefulSet")
+
+    @property
     def is_scheduled(self) -> bool:
         """Whether the job has a schedule that starts runs."""
         return self.spec.cron != NO_CRON and not (self.spec.cron.suspend or self.stopped or self.quarantine)
@@ -480,6 +534,14 @@ class JobRecord(Struct, eq=False, gc=False):
         self.per_node.add(slot, change)
 
 
+_REVISION_FIELDS: Final = (
+    "spec", "revision_start", "source", "need", "usage", "exclusive_cpus", "ports", "dynamic_ports", "fence",
+    "resource_fields", "policy", "incoming",
+)  # fmt: skip
+_SHARED_FIELDS: Final = tuple(name for name in JobRecord.__struct_fields__ if name not in _REVISION_FIELDS)
+"""The fields that a revision record takes from the stored record."""
+
+
 class _Guard(Struct, gc=False):
     """See `JobTable.guard`. A class is cheaper than `contextmanager`, and the planner enters one for every job."""
 
@@ -514,6 +576,8 @@ class JobTable:
         self.selections = Selections(self.workloads)
         self.revisions: Objects[tuple[Revision, ...]] = Objects(tuple[Revision, ...])
         """Earlier revisions by job number, oldest first."""
+        self._revision_records: dict[int, dict[int, JobRecord]] = {}
+        """By job number and revision. Holds and plans compare records by identity, so each is created only once."""
         self.quarantined: Objects[str] = Objects(str)
         """Reasons for quarantine, by job number."""
         self.gangs: dict[int, None] = {}
@@ -613,7 +677,10 @@ class JobTable:
 
     def save(self, record: JobRecord) -> None:
         """Write a record to its replicated row. Call this after changing any field of `JobRow`."""
+        assert record.source is None, "a revision record is read-only"
         before = self.rows.get(record.number)
+        if before is not None and (before.version != record.version or not record.has_revisions):
+            self._revision_records.pop(record.number, None)
         for name in () if before is None else before.status.awaited:
             del self.awaited_by[name][record.id]
             if not self.awaited_by[name]:
@@ -785,6 +852,29 @@ class JobTable:
         self.budgeted.pop(record.number, None)
         self.with_timed_tolerations.pop(record.number, None)
         self.revisions.discard(record.number)
+        self._revision_records.pop(record.number, None)
+
+    def revision_start_of(self, record: JobRecord, version: int) -> int:
+        """Return the first version of the revision that `spec_of` takes for a version."""
+        if version >= record.revision_start:
+            return record.revision_start
+        revisions = self.revisions.get(record.number) or ()
+        retained = (revision.version for revision in revisions if version <= revision.last_version)
+        return next(retained, record.revision_start)
+
+    def revision_record(self, record: JobRecord, revision: int) -> JobRecord:
+        """Return an up-to-date, read-only copy of a stored record, with the specification of one of its revisions."""
+        copies, spec = self._revision_records.setdefault(record.number, {}), self.spec_of(record, revision)
+        spec = spec.with_settings_of(record.spec)
+        if revision not in copies:
+            copy = copies[revision] = JobRecord(record.number, spec, revision_start=revision, source=record)
+            if revision < record.revision_start:
+                copy.incoming = replace(copy.incoming, own_counts=record.per_node)
+        copy = copies[revision]
+        copy.spec = spec  # its pins and settings may have changed, but none of the fields depends on those
+        for name in _SHARED_FIELDS:
+            setattr(copy, name, getattr(record, name))
+        return copy
 
     def spec_of(self, record: JobRecord, version: int) -> ResolvedJob:
         """Return the job's specification at a version, or at the next one that is retained.
@@ -792,6 +882,7 @@ class JobTable:
         A stopping attempt can outlive its revision: that may have dropped out of the history, or was never archived
         because the job was stopped and resubmitted unchanged.
         """
+        record = record.stored
         if version >= record.revision_start:
             return record.spec
         revisions = self.revisions.get(record.number) or ()
@@ -806,6 +897,9 @@ class JobTable:
         record.requests, record.status = dict(row.requests), row.status
         record.rollout, record.runs, record.progress = row.rollout, row.runs, row.progress
         record.gang_status, record.system_slots = row.gang_status, row.system_slots
+        if row.rollout.revisions:
+            revisions, counts = zip(*row.rollout.revisions, strict=True)
+            record.revisions = np.repeat(np.array(revisions, dtype=np.int64), counts)
         if record.is_system:
             record.put(row.spec)
         self.by_id[record.id] = self.by_number[number] = record

@@ -113,6 +113,10 @@ class PendingAllocations(Struct, eq=False, gc=False):
         """Return the number of ordinals in backoff."""
         return len(self._due)
 
+    def due_ms(self, ordinal: int) -> int:
+        """Return when the backoff of an ordinal ends, in Unix milliseconds."""
+        return self._due[ordinal]
+
     def next_due_ms(self) -> int | None:
         """Return when the next backoff ends, in Unix milliseconds, or None."""
         while self._heap and self._due.get(self._heap[0][1]) != self._heap[0][0]:

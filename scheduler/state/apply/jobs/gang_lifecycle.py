@@ -147,9 +147,10 @@ def _is_incomplete(store: StateStore, job: JobRecord, rows: list[int], pending: 
     if not any(map(store.is_holding, rows)) and not store.restart_holds.of(job):
         return False  # it takes up nothing
     # A wait for victims or for a backoff ends by itself.
-    if any(holder is job for holder, _ in store.holds.nominations()):
+    if any(holder.stored is job for holder, _ in store.holds.nominations()):
         return False
-    return all((due_ms(job, store.attempts, ordinal) or 0) <= now_ms for ordinal in pending)
+    due = (due_ms(store.revisions.record(job, ordinal), store.attempts, ordinal) for ordinal in pending)
+    return all((time_ms or 0) <= now_ms for time_ms in due)
 
 
 def _failed_permanently(store: StateStore, job: JobRecord, row: int) -> bool:

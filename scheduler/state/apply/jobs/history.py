@@ -1,8 +1,8 @@
 """Keep each job's revision history.
 
 A revision is a job's specification apart from its replicas, priority and disruption budget, together with its pins
-(`scheduler.state.apply.jobs.pinning`). A running attempt is described by the revision that it was placed with, so
-attempts are stopped when their revision leaves the history.
+(`scheduler.state.apply.jobs.pinning`). A revision that an allocation has is never dropped, so
+a history can be longer than `REVISIONS_KEPT`. Its size counts against the namespace's limit.
 """
 
 from __future__ import annotations
@@ -45,32 +45,20 @@ def all_revisions(store: StateStore, job: JobRecord) -> tuple[Revision, ...]:
     return *before, replace(current, size_bytes=job.spec_bytes)
 
 
-def archive_revision(store: StateStore, job: JobRecord, index: int) -> None:
-    """Add the current revision to the history, and stop the attempts of a revision that drops out of it."""
-    kept, dropped = _archived(store, job, all_revisions(store, job))
-    if dropped is not None:
-        store.order_stop_rows(rows_of(store, job, dropped), index)
-    store.jobs.revisions[job.number] = kept
+def archive_revision(store: StateStore, job: JobRecord) -> None:
+    """Add the current revision to the history."""
+    store.jobs.revisions[job.number] = _archived(store, job, all_revisions(store, job))
 
 
-def _archived(
-    store: StateStore, job: JobRecord, revisions: tuple[Revision, ...]
-) -> tuple[tuple[Revision, ...], Revision | None]:
-    """Return the revisions to keep, and the one that drops out. The newest stable revision never does."""
+def _archived(store: StateStore, job: JobRecord, revisions: tuple[Revision, ...]) -> tuple[Revision, ...]:
+    """Drop the oldest revisions beyond `REVISIONS_KEPT`, but not the last one, the last stable one or any in use."""
     if len(revisions) <= REVISIONS_KEPT:
-        return revisions, None
-    kept = list(revisions)
-    pinned = kept[0].stable and not any(revision.stable for revision in kept[1:])
-    dropped = kept[1 if pinned else 0]
-    if job.spec.update.on_delete:  # its attempts may run for any number of revisions
-        unused = (revision for revision in kept[1 if pinned else 0 : -1] if not _is_in_use(store, job, revision))
-        dropped = next(unused, dropped)
-    kept.remove(dropped)
-    return tuple(kept), dropped
-
-
-def _is_in_use(store: StateStore, job: JobRecord, revision: Revision) -> bool:
-    return any(map(store.is_live, rows_of(store, job, revision).tolist()))
+        return revisions
+    stable = [revision.version for revision in revisions if revision.stable]
+    needed = dict.fromkeys([*stable[-1:], *store.revisions.in_use(job)])
+    unused = [revision.version for revision in revisions[:-1] if revision.version not in needed]
+    dropped = dict.fromkeys(unused[: len(revisions) - REVISIONS_KEPT])
+    return tuple(revision for revision in revisions if revision.version not in dropped)
 
 
 def is_new_revision(job: JobRecord, spec: ResolvedJob) -> bool:
@@ -86,7 +74,7 @@ def growth(store: StateStore, spec: ResolvedJob, *, restarts: bool = False) -> d
     if job is not None and (restarts or is_new_revision(job, spec)):
         # The current revision may still be marked as stable, and that decides which one drops out.
         now = all_revisions(store, job)
-        outcomes = _archived(store, job, now)[0], _archived(store, job, (*now[:-1], replace(now[-1], stable=True)))[0]
+        outcomes = _archived(store, job, now), _archived(store, job, (*now[:-1], replace(now[-1], stable=True)))
         revisions = max(outcomes, key=lambda kept: sum(revision.size_bytes for revision in kept))
     charge = job_charge(spec, encoded_bytes(spec), revisions, is_active=True)
     charge.update(store.feature_charge(job, spec))

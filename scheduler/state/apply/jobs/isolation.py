@@ -101,6 +101,7 @@ def _is_weak(store: StateStore, job: JobRecord, minimum: str) -> bool:
     is_over = job.stopped or (job.number in store.jobs.finished and job.spec.workload.kind == "batch")
     rows = (row for slot in job.per_node for row in store.nodes.rows[slot] if store.job_of(row) is job)
     with WorkingOn(job.id):
-        return (not is_over and bool(weak_driver(job.spec, minimum))) or any(
+        specs = [] if is_over else [job.spec, *(store.jobs.spec_of(job, used) for used in store.revisions.in_use(job))]
+        return any(weak_driver(spec, minimum) for spec in specs) or any(
             is_weaker(store.attempts.drivers.get(row) or PROCESS, minimum) for row in rows
         )

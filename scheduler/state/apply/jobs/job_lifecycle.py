@@ -278,8 +278,8 @@ def _stop(store: StateStore, job: JobRecord, index: int, command: StopJob, diges
         job.stopped = True
         store.applications.leave(Member("job", job.namespace, job.name))
         store.holds.release(job)
-        # otherwise the leader would propose rollout steps forever
-        job.rollout = replace(job.rollout, is_active=False, surge=0)
+        job.end_rollout()  # otherwise the leader would propose rollout steps forever
+        job.rollout = replace(job.rollout, surge=0)
         job.status = replace(job.status, awaited=())
         job.pending.clear()
         store.jobs.update_queue(job)
@@ -376,7 +376,7 @@ def _change_in_place(store: StateStore, job: JobRecord, spec: ResolvedJob, index
     """Make `spec` the job's next version without replacing its attempts."""
     before = job.spec
     if job.spec.cron != spec.cron:
-        history.archive_revision(store, job, index)
+        history.archive_revision(store, job)
         if (job.spec.cron.schedule, job.spec.cron.zone) != (spec.cron.schedule, spec.cron.zone):
             cursor_ms = max(job.runs.cursor_ms, time_ms)  # earlier times of a new schedule were not missed
             job.runs = replace(job.runs, cursor_ms=cursor_ms)
@@ -452,7 +452,7 @@ def _traced_settings(job: JobRecord) -> dict[str, object]:
         **({"restart_policy": policy.value} if policy is not RestartPolicy.ALWAYS else {}),
         **({"backoff_limit": spec.backoff_limit} if spec.backoff_limit >= 0 else {}),
         **({"system": True} if job.is_system else {}),
-        **({"surge": deployment.rollout_limits(job)} if spec.update.surge_max else {}),
+        **({"surge": deployment.rollout_limits(job)} if spec.update.surge_max or job.rollout.on_trial else {}),
     }
 
 

@@ -1,29 +1,103 @@
-"""Choose the revision that a job is rolled back to, by a user or automatically."""
+"""Choose the revision that a job is rolled back to, and decide whether a stalled rollout is its revision's fault."""
 
 from __future__ import annotations
 
-from itertools import pairwise
+from collections.abc import Sequence
+from itertools import accumulate, pairwise
+from typing import Final
 
+import numpy as np
 from msgspec.structs import replace
 
+from scheduler.engine import filters
 from scheduler.model.containers.task import has_local_volumes
 from scheduler.model.proportions import scaled
 from scheduler.model.provisional import AVAILABLE_REPLICAS_MAX
-from scheduler.model.types import GANG_MAX, ResolvedJob
+from scheduler.model.types import GANG_MAX, AllocationState, ExitReason, ResolvedJob
 from scheduler.state.apply.jobs import isolation
 from scheduler.state.apply.jobs.history import all_revisions, growth, rows_of
 from scheduler.state.apply.services import check_job_ports
+from scheduler.state.claim_quota import ClaimQuota
 from scheduler.state.store import StateStore
+from scheduler.state.tables.allocations import NONE
 from scheduler.state.tables.jobs import (
     JobRecord,
     Revision,
 )
 from scheduler.state.tables.volumes import claims_of
+from scheduler.state.views import cluster_view, request_for
+
+NODES_MAX: Final = 64
+"""On how many nodes with free capacity the holds are evaluated."""
 
 
-def may_roll_back(store: StateStore, job: JobRecord) -> bool:
-    """Return whether to roll back automatically. An automatic rollback is never rolled back in turn."""
-    return job.spec.update.auto_rollback and not job.status.rolled_back_from and rollback_target(store, job) is not None
+def is_automatic(job: JobRecord) -> bool:
+    """Return whether the job's rollout is undone if it fails. An automatic rollback is never rolled back in turn."""
+    return job.rollout.is_active and job.spec.update.auto_rollback and not job.status.rolled_back_from
+
+
+def last_stable(store: StateStore, job: JobRecord) -> Revision | None:
+    """Return the newest earlier revision that was stable, unless it is of another kind of job."""
+    stable = [revision for revision in store.jobs.revisions.get(job.number) or () if revision.stable]
+    return stable[-1] if stable and stable[-1].spec.full_kind == job.spec.full_kind else None
+
+
+def is_at_fault(store: StateStore, job: JobRecord, unready: Sequence[int], now_ms: int) -> bool:
+    """Return whether the current revision fails to run or to fit, given its allocations that are not ready.
+
+    Otherwise the previous revision would be in the same trouble, and a rollback would only restart the copies that run.
+    """
+    if any(_fails_to_run(store, job, job.newest_row(ordinal)) for ordinal in unready):
+        return True
+    # Replicas that were added may simply be more than the cluster holds.
+    waiting = [
+        ordinal
+        for ordinal in unready
+        if ordinal in job.pending and (ordinal >= job.replicas or job.newest_row(ordinal) != NONE)
+    ]
+    return bool(waiting) and _fails_to_fit(store, job, waiting[0], now_ms)
+
+
+def _fails_to_run(store: StateStore, job: JobRecord, row: int) -> bool:
+    """Return whether an attempt that is not ready has the current revision, and nothing else keeps it from running."""
+    attempts = store.attempts
+    if row == NONE or attempts.version[row] < job.revision_start or attempts.stop_index[row]:
+        return False
+    if (end := attempts.exits.get(row)) is not None:
+        return end.reason not in (ExitReason.LOST, ExitReason.LEASE, ExitReason.NODE_FAULT, ExitReason.KILLED)
+    return attempts.state(row) is not AllocationState.UNKNOWN
+
+
+def _fails_to_fit(store: StateStore, job: JobRecord, ordinal: int, now_ms: int) -> bool:
+    """Return whether a pending allocation has no place, although it would have one with the previous revision.
+
+    Lost and cordoned nodes count as places, because it is not the revision's fault that they are missing.
+    """
+    revisions = store.jobs.revisions.get(job.number)
+    # A submission is rejected if the job alone exceeds the quota, so that has been lowered since.
+    if not revisions or store.namespaces.shortfalls(job.namespace, job.usage, job.desired, empty=True):
+        return False
+    count = len(job.pending) if job.spec.gang else 1
+    previous = store.jobs.revision_record(job, (last_stable(store, job) or revisions[-1]).version)
+    if store.namespaces.shortfalls(job.namespace, previous.usage, count) or not _nodes_for(store, previous, ordinal):
+        return False
+    if not ClaimQuota(store).covers(job, [ordinal] * count):
+        return True
+    slots = _nodes_for(store, job, ordinal)[: NODES_MAX + count]
+    free = (store.holds.available_to(job, ordinal, slot, now_ms, overrides_nominations=False) for slot in slots)
+    return not any(total >= count for total in accumulate(capacity.fit_count(job, count) for capacity in free))
+
+
+def _nodes_for(store: StateStore, job: JobRecord, ordinal: int) -> list[int]:
+    """Return the nodes on which an allocation fits beside the live attempts, whatever the state of the nodes."""
+    view = cluster_view(store, ())
+    is_usable = np.zeros(len(view), dtype=bool)
+    is_usable[job.system_slots[ordinal] if job.is_system else list(store.nodes.slot_of.values())] = True
+    volumes = store.volumes.rule(claims_of(job.spec.workload, ordinal))
+    request = replace(request_for(job, view.resources), volumes=volumes)
+    verdicts = filters.verdicts(replace(view, ready=is_usable, present=is_usable), request, view.used)
+    slots: list[int] = np.flatnonzero(verdicts == filters.FITS).tolist()
+    return slots
 
 
 def rollback_target(store: StateStore, job: JobRecord) -> Revision | None:

@@ -12,9 +12,9 @@ from collections.abc import Iterable
 
 import numpy as np
 
-from scheduler.engine.rules import selectors
-from scheduler.engine.rules.taints import untolerated
-from scheduler.model.types import ALL_POOLS
+from scheduler.engine.rules import selectors, taints
+from scheduler.engine.rules.selectors import Mask
+from scheduler.model.types import ResolvedJob
 from scheduler.state.blame import WorkingOn
 from scheduler.state.holds import NOMINATED
 from scheduler.state.store import StateStore
@@ -45,15 +45,25 @@ def follow_changed_nodes(store: StateStore, index: int, *, attempts_only: bool) 
 
 
 def follow_nodes(store: StateStore, job: JobRecord, slots: Iterable[int], index: int) -> None:
-    """Give the job an allocation on each given node that should have one, and stop it on the other given nodes."""
-    nodes, terms, pins = store.nodes, job.spec.rules.node_terms, list(job.system_slots)
-    topology = nodes.topology()
-    affinity = topology.cached_mask(terms, lambda: selectors.required_node_affinity(terms, nodes.names, topology))
+    """Give the job an allocation on each given node that should have one, and stop it on the other given nodes.
+
+    If a rollout's revision could start on no node at all, that is probably a mistake. The job then keeps its nodes, so
+    the first replacement finds no place and the rollout stalls.
+    """
+    pins, selected = list(job.system_slots), selected_nodes(store, job.spec)
+    is_stranded = False
+    if job.rollout.is_active:
+        is_stranded = not any(_accepts(store, job, slot) for slot in np.flatnonzero(selected).tolist())
+        kept = np.array(list(job.ordinal_on), dtype=np.int64)
+        slots = dict.fromkeys([*slots, *kept[~selected[kept]].tolist()])  # it may have been stranded until now
     vacant = (ordinal for ordinal, slot in enumerate(job.system_slots) if slot == NONE)
     unused = (ordinal for ordinal in vacant if not store.is_live(job.newest_row(ordinal)))
     changed = []
     for slot in slots:
-        wanted = bool(affinity[slot]) and _belongs_on(store, job, slot)
+        if is_stranded:
+            wanted = slot in job.ordinal_on and not _must_leave(store, slot)
+        else:
+            wanted = bool(selected[slot]) and _belongs_on(store, job, slot)
         if wanted == (slot in job.ordinal_on):
             continue
         ordinal = _ordinal_of_live_copy(store, job, slot) if wanted else job.ordinal_on[slot]
@@ -77,24 +87,42 @@ def follow_nodes(store: StateStore, job: JobRecord, slots: Iterable[int], index:
     store.update_pending_many(job, ordinals)
 
 
+def selected_nodes(store: StateStore, spec: ResolvedJob) -> Mask:
+    """Return the nodes that match the pool, the nodeSelector and the node affinity of a revision."""
+    nodes, terms, labels = store.nodes, spec.rules.node_terms, store.nodes.label_index.labels
+    topology = nodes.topology()
+
+    def matching() -> Mask:
+        in_pool = taints.in_pool(spec.pool, labels, len(nodes))
+        affinity = selectors.required_node_affinity(terms, nodes.names, topology)
+        return in_pool & taints.selector_mask(spec.node_selector, labels, len(nodes)) & affinity
+
+    return topology.cached_mask((spec.pool, spec.node_selector, terms), matching)
+
+
+def _accepts(store: StateStore, job: JobRecord, slot: int) -> bool:
+    """Return whether a selected node would take a new copy."""
+    entry = store.nodes.entries[slot]
+    is_open = entry.is_schedulable and slot not in store.nodes.removed
+    return is_open and not taints.untolerated(job.spec.tolerations, entry.all_taints())
+
+
 def _belongs_on(store: StateStore, job: JobRecord, slot: int) -> bool:
-    """Return whether the job should have a copy on the node, apart from node affinity.
+    """Return whether the job should have a copy on a selected node.
 
     An existing copy stays on a node that is cordoned, lost or tainted. NoExecute taints evict it like any other.
     """
-    entry, spec = store.nodes.entries[slot], job.spec
-    if slot in store.nodes.removed or spec.pool not in (entry.pool, ALL_POOLS):
-        return False
-    for label in spec.node_selector:
-        if slot not in store.nodes.label_index.labels.get(label, ()):
-            return False
-    if entry.is_schedulable and not ((taints := entry.all_taints()) and untolerated(spec.tolerations, taints)):
+    if _accepts(store, job, slot):
         return True
     row = job.newest_row(job.ordinal_on.get(slot, NONE))
-    if not store.is_live(row) or store.attempts.stop_index[row]:
-        return False
-    # Log shippers and similar jobs serve the other workloads, so a drain stops them last.
-    return slot not in store.nodes.draining or any(not store.job_of(row).is_system for row in store.nodes.rows[slot])
+    return store.is_live(row) and not store.attempts.stop_index[row] and not _must_leave(store, slot)
+
+
+def _must_leave(store: StateStore, slot: int) -> bool:
+    """Return whether a node is removed or drained. System jobs serve the other workloads, so they leave last."""
+    if slot not in store.nodes.draining:
+        return slot in store.nodes.removed
+    return all(store.job_of(row).is_system for row in store.nodes.rows[slot])
 
 
 def _ordinal_of_live_copy(store: StateStore, job: JobRecord, slot: int) -> int:

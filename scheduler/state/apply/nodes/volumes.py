@@ -122,7 +122,7 @@ def _check_unused(store: StateStore, index: int, row: VolumeRow, *, stops_waitin
 
 def _will_return(store: StateStore, allocation: str, volume: str) -> bool:
     """Return whether the allocation is only between two attempts, as during a restart or an update."""
-    job, ordinal = store.locate(allocation)
+    job, ordinal = store.locate_revision(allocation)
     with WorkingOn(allocation=allocation):
         return job is not None and ordinal in job.pending and volume in claims_of(job.spec.workload, ordinal)
 

@@ -148,10 +148,12 @@ def _is_wanted(store: StateStore, row: int) -> bool:
         return False  # the job was stopped and submitted again
     if version >= job.revision_start:
         return job.is_current(version, attempts.epoch[row])
-    # A rolling update replaces an older revision in its turn, and `OnDelete` leaves it alone.
+    if job.rollout.is_active:  # it may have advanced the allocation in the meantime
+        return version >= store.revisions.of(job, ordinal)
+    # `OnDelete` leaves an older revision alone.
     revisions = store.jobs.revisions.get(job.number) or ()
     is_retained = any(revision.version <= version <= revision.last_version for revision in revisions)
-    return is_retained and (job.rollout.is_active or job.is_current(version, attempts.epoch[row]))
+    return is_retained and job.is_current(version, attempts.epoch[row])
 
 
 def _may_stay(store: StateStore, row: int) -> bool:

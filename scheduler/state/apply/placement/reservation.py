@@ -254,7 +254,7 @@ class ReservationPass:
         choices = [ordinals]
         if job.is_pinned and not job.spec.gang:
             # Each allocation needs its own node. The first one's node may never have room, so try others too.
-            others, turns = self._pages(sorted(_pending_ordinals(job))[1:], size=1, outer_turns=turns)
+            others, turns = self._pages(sorted(_pending_ordinals(store, job))[1:], size=1, outer_turns=turns)
             choices += [[other] for other in others if self._is_reached(due_ms(job, store.attempts, other) or 0)]
         for choice in choices:
             slots, _ = self._pages(_usable_nodes(store, job, choice[0]), NODES_MAX + len(choice), turns)
@@ -303,22 +303,22 @@ class ReservationPass:
         store, overdue = self._store, []
         nominated = dict.fromkeys(job.number for job, _ in store.holds.nominations())
         claimants = system_claims.claimants(store)
-        for job in jobs:
+        for job in chain.from_iterable(map(store.revisions.waiting, jobs)):
             with store.jobs.guard(job, "reserving capacity"):
-                if job.number in nominated or job in claimants or store.holds.has_bookings(job):
+                if job.number in nominated or job.stored in claimants or store.holds.has_bookings(job):
                     continue  # capacity is already set aside for it
-                ordinals = _next_ordinals(job)
+                ordinals = _next_ordinals(store, job)
                 since_ms = _waiting_since_ms(store, job, ordinals)
                 delay_ms = max(WAITED_MS, self._delay_ms(job, len(ordinals)))
                 if self._is_reached(since_ms + delay_ms) and _may_be_placed(store, self._quota, job, ordinals):
                     overdue.append((-job.spec.priority, since_ms, job.number, ordinals))
         classes: dict[Hashable, tuple[JobRecord, list[int]]] = {}
         for _, _, number, ordinals in sorted(overdue):
-            job = store.jobs.by_number[number]
+            job = store.revisions.record(store.jobs.by_number[number], ordinals[0])
             with store.jobs.guard(job, "reserving capacity"):
                 is_unique = job.is_pinned or store.jobs.depends_on_workloads(job) or store.failures.of(job)
                 fit = job.feasibility_key, len(ordinals), job.spec.priority, job.spec.preemption
-                key = number if is_unique or _uses_plugins(store, job) else fit
+                key = (number, job.revision_start) if is_unique or _uses_plugins(store, job) else fit
                 classes.setdefault(key, (job, ordinals))
         return list(classes.values())
 
@@ -409,8 +409,8 @@ def _may_take_over(store: StateStore, rival: Reservation, current: Reservation) 
     """
     if rival.job.spec.priority > current.job.spec.priority:
         return True
-    rival_ms = _waiting_since_ms(store, rival.job, _next_ordinals(rival.job))
-    holder_ms = _waiting_since_ms(store, current.job, _next_ordinals(current.job))
+    rival_ms = _waiting_since_ms(store, rival.job, _next_ordinals(store, rival.job))
+    holder_ms = _waiting_since_ms(store, current.job, _next_ordinals(store, current.job))
     return rival_ms <= holder_ms and not _is_drained(store, rival, rival.holds[0].since_ms)
 
 
@@ -524,9 +524,11 @@ def _useless_restart_holds(store: StateStore, now_ms: int) -> list[tuple[JobReco
     useless = []
     for job, _ in store.holds.restarting():
         with store.jobs.guard(job, "checking its holds"):
-            excluded = excluded_nodes(store, job)
-            holds = [hold for hold in store.holds.of(job.number, HoldKind.RESTART) if hold.ordinal != SHARED]
-            ordinals = [hold.ordinal for hold in holds if _is_useless(store, job, hold, excluded, now_ms)]
+            excluded, ordinals = cache(partial(excluded_nodes, store)), []
+            for hold in store.holds.of(job.number, HoldKind.RESTART):
+                holder = store.revisions.record(job, hold.ordinal)
+                if hold.ordinal != SHARED and _is_useless(store, holder, hold, excluded(holder), now_ms):
+                    ordinals.append(hold.ordinal)
             if store.holds.shared(job) and _are_shared_holds_useless(store, job, now_ms):
                 ordinals.append(SHARED)
         if ordinals:
@@ -689,13 +691,13 @@ def starving(
             overdue.append((-job.spec.priority, began_ms, job.number))
     nominated = dict.fromkeys(job.number for job, _ in store.holds.nominations())
     quota = ClaimQuota(store)
-    for _, _, number in heapq.nsmallest(JOBS_MAX, overdue):
-        job = jobs.by_number[number]
+    oldest = (jobs.by_number[number] for _, _, number in heapq.nsmallest(JOBS_MAX, overdue))
+    for job in chain.from_iterable(map(store.revisions.waiting, oldest)):
         if job.number in nominated:
             continue  # it is already waiting for victims to exit
         if _uses_plugins(store, job):
             continue  # a plugin's filter might reject the nodes
-        ordinals = _next_ordinals(job)
+        ordinals = _next_ordinals(store, job)
         if _last_progress_ms(store, job, ordinals) <= since_ms and _may_be_placed(store, quota, job, ordinals):
             yield job, ordinals
 
@@ -704,17 +706,17 @@ def _uses_plugins(store: StateStore, job: JobRecord) -> bool:
     return profile_name(store.profiles.selected, job.spec.profile, job.namespace) not in BUILT_IN
 
 
-def _pending_ordinals(job: JobRecord) -> Iterator[int]:
-    """Yield the ordinals of all pending allocations, whether they are ready or in backoff.
+def _pending_ordinals(store: StateStore, job: JobRecord) -> Iterator[int]:
+    """Yield the pending allocations of a record's revision, whether they are ready or in backoff.
 
     Neither their order nor which of them are ready is replicated, so a decision must not depend on either.
     """
-    return chain(job.pending.ready(), job.pending.in_backoff())
+    return store.revisions.among(job, chain(job.pending.ready(), job.pending.in_backoff()))
 
 
-def _next_ordinals(job: JobRecord) -> list[int]:
+def _next_ordinals(store: StateStore, job: JobRecord) -> list[int]:
     """Return the pending allocations to place together."""
-    pending = _pending_ordinals(job)
+    pending = _pending_ordinals(store, job)
     return sorted(pending) if job.spec.gang else [min(pending)]
 
 
@@ -796,7 +798,7 @@ def _eventual_fit_count(
     for row in store.nodes.rows[slot]:
         owner = store.job_of(row)
         # The gang's own running members will not end, because they wait for the missing ones.
-        ends = owner.spec.workload.kind == "batch" and not (owner is job and job.spec.gang)
+        ends = owner.spec.workload.kind == "batch" and not (owner is job.stored and job.spec.gang)
         if may_end is not None:
             ends = _is_victim(store, job, row) or (ends and may_end(row) and not is_stalled_before(owner, job))
         if ends or store.attempts.stop_index[row]:

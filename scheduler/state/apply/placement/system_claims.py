@@ -103,12 +103,17 @@ def is_exempt(store: StateStore, job: JobRecord, ordinal: int, slot: int) -> boo
 def claims_on(
     store: StateStore, slot: int, now_ms: int, may_run: Callable[[JobRecord], bool]
 ) -> dict[JobRecord, Claim]:
-    """Return the full claims on a node. `may_run` tells whether only capacity keeps a system job off it."""
+    """Return the full claims on a node, by the records of their revisions.
+
+    `may_run` tells whether only capacity keeps a system job off the node.
+    """
     claims: dict[JobRecord, Claim] = {}
-    for job in claimants(store):
-        if job.ordinal_on.get(slot, NONE) not in job.pending:
+    for claimant in claimants(store):
+        ordinal = claimant.ordinal_on.get(slot, NONE)
+        if ordinal not in claimant.pending:
             continue
-        with WorkingOn(job.id):
+        with WorkingOn(claimant.id):
+            job = store.revisions.record(claimant, ordinal)
             claim = _unheld_claim(store, job, slot)
             if claim is None or not may_run(job):
                 continue

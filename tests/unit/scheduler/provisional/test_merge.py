@@ -375,6 +375,7 @@ def test_automatic_rollback_does_not_legitimise_the_edit_of_a_revoked_token() ->
     side.token = token.id
     side.submit(resolve_object(file | {"command": ["/bin/b"], "replicas": 30}))
     side.token = ""
+    side.schedule()  # they never become ready
     for _ in range(3):
         side.now_ms += 3_600_000
         if step := rollout_due(side.state.store, side.now_ms, list(side.state.store.jobs.rolling))[0]:
@@ -394,6 +395,7 @@ def test_only_a_quorum_rolls_back_to_a_strong_revision() -> None:
     world.submit(resolve_object(file | {"command": ["/bin/b"], "replicas": 30, "consistency": "available"}))
     side = ForkedWorld(world, 1, "a1")
     for variant in (side, world):
+        variant.schedule()  # they never become ready
         for _ in range(3):
             variant.now_ms += 3_600_000
             if step := rollout_due(variant.state.store, variant.now_ms, list(variant.state.store.jobs.rolling))[0]:

@@ -519,13 +519,12 @@ def test_job_that_changes_shape_inherits_the_quota_of_its_lost_attempts(
         started = finish(world)
         assert world.finding("quota").ok
         store = world.state.store
-        serving = [row for rows in store.nodes.rows for row in rows if not store.attempts.lost_index[row]]
-        if any(store.attempts.version[row] == 1 and store.job_of(row).id == "default/web" for row in serving):
-            # The rollout may stop no further attempt. A gang that stays incomplete gives up its holds.
+        if 1 in store.revisions.in_use(store.jobs.by_id["default/web"]):
+            # The rollout may advance no further allocation. A gang that stays incomplete gives up its holds.
             assert store.jobs.by_id["default/web"].rollout.is_active
             assert "queued.0" not in started or kind == "gang", node
         else:
-            assert sorted(started) == [f"web.{ordinal}" for ordinal in range(after)], node
+            assert set(started) == {f"web.{ordinal}" for ordinal in range(after)}, node
             assert restored(world.state).store.namespaces.usage.of("default")["cpu"] == 900
             assert not store.holds.restarting()
 

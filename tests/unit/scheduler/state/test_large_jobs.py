@@ -82,6 +82,8 @@ def world_of(state: FSM) -> SchedulerWorld:
 def test_changing_a_large_job_is_cheap(states: dict[str, FSM], state: str, change: dict[str, Any]) -> None:
     world = world_of(states[state])
     kind = "service" if state == "running" else "batch"
+    if kind == "batch":
+        change = {name: value for name, value in change.items() if name != "update"}  # a batch job has no strategy
     assert calls(lambda: world.submit(job(**{"replicas": COPIES, "kind": kind, **change}))) < CALLS_MAX
     step = commands.RollOut((commands.RolloutTarget("default/web", 2),), LATER_MS)  # a stalled rollout rolls back
     assert calls(lambda: world.apply(step)) < CALLS_MAX

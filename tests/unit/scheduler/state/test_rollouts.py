@@ -93,18 +93,19 @@ def test_replacement_that_starts_just_before_the_deadline_is_not_rolled_back() -
     assert set(cluster.versions().values()) == {"2"}
 
 
-def test_replacement_that_fails_after_the_deadline_within_min_ready_seconds_is_rolled_back() -> None:
+def test_replacement_that_starts_late_and_fails_is_rolled_back_after_a_whole_deadline() -> None:
     cluster = start_replacement_after(ROLLING.deadline_ms - 300)
     cluster.settle(seconds=2)
+    cluster.settle(broken="2", seconds=50)
     assert cluster.state.job_version(WEB) == 2
-    cluster.settle(broken="2", seconds=2)
+    cluster.settle(broken="2", seconds=10)
     assert cluster.state.job_version(WEB) == 3
 
 
-def test_replacement_that_starts_after_the_deadline_is_rolled_back() -> None:
+def test_working_revision_is_not_rolled_back_because_the_old_attempt_was_slow_to_stop() -> None:
     cluster = start_replacement_after(ROLLING.deadline_ms + 300)
     cluster.settle()
-    assert set(cluster.versions().values()) == {"1"}
+    assert set(cluster.versions().values()) == {"2"}
 
 
 def test_automatic_rollback_waits_until_it_fits_in_the_share() -> None:
@@ -356,14 +357,14 @@ def test_batch_changed_back_to_a_service_gets_rolling_updates() -> None:
     assert spec.update == ROLLING
 
 
-def test_allocations_of_a_dropped_revision_are_stopped() -> None:
+def test_revision_that_an_allocation_has_stays_in_the_history() -> None:
     cluster = RolloutWorld("a1", "a2")
     cluster.submit(web("1"))
     cluster.settle(seconds=2)  # too short to become stable
     for version in range(2, REVISIONS_KEPT + 4):
         cluster.submit(web(str(version)))
     assert len(cluster.state.history(WEB)) == REVISIONS_KEPT + 1  # type: ignore[arg-type]
-    assert cluster.versions() == {}
+    assert list(cluster.versions().values()) == ["1"] * 3
     cluster.settle()
     assert set(cluster.versions().values()) == {str(REVISIONS_KEPT + 3)}
 

@@ -84,9 +84,10 @@ def run_all(world: SchedulerWorld) -> None:
 
 
 def wait(world: SchedulerWorld, seconds: int) -> None:
-    world.now_ms += 1000 * seconds
-    if command := rollout_due(world.state.store, world.now_ms)[0]:
-        world.apply(command)
+    for elapsed_ms in (0, 1000 * seconds):
+        world.now_ms += elapsed_ms
+        if command := rollout_due(world.state.store, world.now_ms)[0]:
+            world.apply(command)
 
 
 def history(world: SchedulerWorld) -> list[tuple[bool, list[tuple[str, ...]]]]:
@@ -135,7 +136,9 @@ def test_crash_and_scale_out_keep_the_values_until_a_restart(kind: Kind, fields:
     world.schedule()
     assert (value(world, WEB_0, kind), value(world, WEB_1, kind)) == (b"old", b"old")
     restart(world)
-    replace_stopping(world)
+    for _ in range(2):
+        replace_stopping(world)
+        run_all(world)
     assert (value(world, WEB_0, kind), value(world, WEB_1, kind)) == (b"new", b"new")
 
 
@@ -172,6 +175,7 @@ def test_stalled_restart_without_changes_is_not_stable_and_returns_to_the_revisi
         replace_stopping(world)
         run_all(world)
     restart(world)
+    replace_stopping(world)
     wait(world, 11)
     assert [stable for stable, _ in history(world)] == [False, False, True, True]
     assert world.state.store.jobs.by_id[WEB].spec.workload.task.env == {"V": "2"}

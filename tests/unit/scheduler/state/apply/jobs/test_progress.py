@@ -300,6 +300,7 @@ def test_ordered_replacement_waits_for_earlier_allocations_but_a_restart_does_no
     cluster.change(env={"VERSION": "2"})
     cluster.end(BAD, 0, 1)
     cluster.end(STOPPED, 2)
+    cluster.now_ms += 1_000  # the backoff
     cluster.schedule()
     assert cluster.ordinals("placed") == [0, 1]
     assert "1 of 3 allocations wait for the earlier ones" in cluster.waits_for
@@ -408,15 +409,13 @@ def test_on_delete_uses_a_change_only_for_new_allocations_until_a_restart() -> N
     assert cluster.versions == [3, 3, 3]
 
 
-@pytest.mark.parametrize(
-    ("change", "version"), [({"env": {"VERSION": "2"}}, 1), ({"resources": {"requests": {"cpu": "7m"}}}, 2)]
-)
-def test_on_delete_restart_keeps_its_revision_unless_resources_changed(change: dict[str, Any], version: int) -> None:
+@pytest.mark.parametrize("change", [{"env": {"VERSION": "2"}}, {"resources": {"requests": {"cpu": "7m"}}}])
+def test_on_delete_restart_keeps_its_revision(change: dict[str, Any]) -> None:
     cluster = Cluster(**ON_DELETE)
     cluster.start()
     cluster.change(**change)
     cluster.end(BAD, 0)
-    assert (cluster.start(), cluster.start(1_000), cluster.versions) == ([], [0], [version])
+    assert (cluster.start(), cluster.start(1_000), cluster.versions) == ([], [0], [1])
 
 
 def test_on_delete_keeps_a_revision_in_the_history_while_it_runs() -> None:
