@@ -39,6 +39,7 @@ from cluster.telemetry.metrics import Durations, Metrics
 from cluster.trace_events import KINDS
 from raft.node.telemetry import Counters
 from scheduler.api.common import NAMES_LISTED_MAX, PAGE_BYTES_MAX, PAGE_ITEMS_MAX
+from scheduler.api.endpoints.failing_jobs import failing_job_metrics
 from scheduler.api.endpoints.usage import render_node_metrics
 from scheduler.api.routes import SCHEDULER_STATUSES, make_api
 from scheduler.controllers.worker import PlanStats
@@ -487,7 +488,9 @@ def metrics_page() -> Iterator[str]:
     list(proxy.table.update(Catalog(routes={"default/web": RouteSpec(name="web", backends=(Backend(service="web"),))})))
     proxy.table.routes["default/web"].responses["200"] = proxy.errors["", "no-route"] = 1
     of_gateways = gateway_metrics(proxy, connections=0, catalog_age_s=0)
-    for metric in (*metrics.registry.collect(), *of_nodes, *of_gateways):
+    failing = [MagicMock(job="default/web")]
+    of_jobs = failing_job_metrics(MagicMock(unready=failing, stalled=failing))
+    for metric in (*metrics.registry.collect(), *of_jobs, *of_nodes, *of_gateways):
         labels = dict.fromkeys(label for sample in metric.samples for label in sample.labels if label != "le")
         name = metric.name + ("_total" if metric.type == "counter" else "")
         rows.append((f"`{name}`", metric.type, codes(labels), prose(metric.documentation)))

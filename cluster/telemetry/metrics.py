@@ -84,6 +84,11 @@ class _CallbackCollector(Collector):
         return []
 
 
+def render_families(families: Iterable[Metric]) -> bytes:
+    """Render metrics that belong to no registry, such as those that a coroutine has computed."""
+    return generate_latest(_CallbackCollector(lambda: families))
+
+
 class Metrics:
     """A Prometheus registry that prefixes every name with ``skerry_``."""
 

@@ -17,7 +17,7 @@ from cluster.http.server import Api, Call, HttpLimits, Route
 from cluster.http.tenants import Tenants
 from cluster.net.interfaces import ListenLimits, Response
 from cluster.telemetry.audit import AuditQuery
-from cluster.telemetry.metrics import CONTENT_TYPE, Metrics
+from cluster.telemetry.metrics import CONTENT_TYPE, Metrics, render_families
 from raft.errors import SnapshotLate, StateDiverged
 from scheduler.api.common import (
     ListQuery,
@@ -37,6 +37,7 @@ from scheduler.api.endpoints.catalog import (
 from scheduler.api.endpoints.events import NDJSON, EventsQuery, EventStreamHandler
 from scheduler.api.endpoints.exec import ExecHandler
 from scheduler.api.endpoints.exports import ExportHandlers
+from scheduler.api.endpoints.failing_jobs import FailingJobsHandler, failing_job_metrics, survey_jobs
 from scheduler.api.endpoints.jobs import (
     DryRunRequest,
     JobHandlers,
@@ -170,7 +171,13 @@ from scheduler.model.responses.services import (
     ServiceResponse,
     ServiceWriteResponse,
 )
-from scheduler.model.responses.status import LivenessResponse, ReadinessResponse, StatusResponse, TraceFileList
+from scheduler.model.responses.status import (
+    FailingJobsResponse,
+    LivenessResponse,
+    ReadinessResponse,
+    StatusResponse,
+    TraceFileList,
+)
 from scheduler.model.responses.tokens import (
     AuditResponse,
     CertificateRevokedResponse,
@@ -184,6 +191,7 @@ from scheduler.model.responses.tokens import (
 from scheduler.model.responses.usage import UsageResponse
 from scheduler.model.responses.volumes import VolumeList, VolumeWriteResponse
 from scheduler.model.secrets import CONFIG_MAP, SECRET, Kind
+from scheduler.replication.health import LEADER
 
 SCHEDULER_STATUSES: dict[str, int] = {
     "bad-job": 422,
@@ -389,7 +397,10 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
         ]
 
     async def metrics_text(call: Call) -> bytes:
-        return metrics.render()
+        if services.health.own().role != LEADER:  # only the leader exports metrics about the whole cluster
+            return metrics.render()
+        failing = await survey_jobs(services.state, services.wall_ms())
+        return metrics.render() + render_families(failing_job_metrics(failing))
 
     async def healthz(call: Call) -> LivenessResponse:
         return LivenessResponse(ok=True)
@@ -401,6 +412,12 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
             "Show cluster health; works without a quorum.",
             query=StatusQuery,
             returns=StatusResponse,
+        ),
+        listing(
+            "/v1/failing-jobs",
+            FailingJobsHandler(services).show,
+            "List the services without a ready allocation, and the stalled rollouts.",
+            returns=FailingJobsResponse,
         ),
         edit(
             "/v1/jobs",

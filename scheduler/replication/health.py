@@ -80,6 +80,8 @@ class ReplicaStatus(Struct, frozen=True, array_like=True):
     """False if its leader does not answer it. Over a one-way link, it still hears the leader."""
     is_reverted: bool = False
     """Whether the replica knows that the cluster has lost committed entries."""
+    lacks_ca_key: bool = False
+    """The replica uses TLS, but cannot sign certificates."""
 
     @property
     def makes_progress(self) -> bool:

@@ -104,6 +104,11 @@ def add_metrics(
     metrics.read_many(lambda: raft_metrics(driver.counters))
     metrics.read_many(lambda: cluster_metrics(state.store) if driver.leader == node else ())
     if credentials is not None:
+        read(
+            "can_sign_certificates",
+            "1 while this replica has the CA's key and the CA is valid",
+            lambda: credentials.authority is not None and not credentials.ca_problem,
+        )
         metrics.read(
             "certificate_expiry_timestamp_seconds",
             "When this replica's certificate and the CA's expire",

@@ -1,7 +1,7 @@
 """Cluster health and replica readiness endpoints. Both respond without a quorum.
 
 The cluster is ``unavailable`` if it cannot commit writes, ``degraded`` if it can but has alerts, else ``healthy``. A
-quarantined job or an unknown volume raises a warning, which does not degrade the cluster.
+quarantined job or an unknown volume raises a warning, which does not degrade the cluster. Neither do failing jobs.
 """
 
 from __future__ import annotations
@@ -15,9 +15,11 @@ from itertools import islice
 from msgspec.structs import replace
 
 from cluster.http.server import Call
+from cluster.identity.tls import CA_KEY
 from raft.messages import Lag
 from raft.node.telemetry import LEARNER, ConsistencyStatus
 from scheduler.api.common import Limit, ListQuery, Services, read_page, session_holders
+from scheduler.api.endpoints.failing_jobs import survey_jobs
 from scheduler.api.endpoints.nodes import node_cost, node_summary
 from scheduler.api.security.access import sees_values
 from scheduler.errors import NotReady
@@ -51,7 +53,7 @@ class StatusHandler:
     async def show(self, call: Call) -> StatusResponse:
         """Report health, replicas and a page of nodes within a second. Alerts and ``node_counts`` cover all nodes.
 
-        Nodes come from this replica's applied state.
+        Nodes and jobs come from this replica's applied state.
         """
         rows = await self._services.replica_statuses(digest=call.query.digest and sees_values(call.caller))
         quorum = quorum_health(rows)
@@ -64,8 +66,10 @@ class StatusHandler:
 
         page = await read_page(call.query, "nodes", state.store.nodes.slot_of, describe, partial(node_cost, state))
         counts, affected = await survey_nodes(state, sessions, provisional)
+        jobs = await survey_jobs(state, self._services.wall_ms())
         alerts = [
             *replica_alerts(rows, quorum),
+            *signing_alerts(rows),
             *(alert("node", names, problem) for problem, names in affected.items()),
         ]
         if suspects := self._services.state.suspect_nodes():
@@ -95,6 +99,7 @@ class StatusHandler:
                 *_unknown_volume_warnings(state),
             ],
             replicas=[_row(row) for row in rows],
+            jobs=jobs,
             node_counts=counts,
             nodes=page.items,
             next_token=page.next_token,
@@ -173,6 +178,21 @@ def replica_alerts(rows: Sequence[ReplicaStatus], quorum: QuorumHealth) -> Itera
         elif row.can_append and not row.makes_progress:  # the replica reports a full or hung disk itself
             yield f"replica {row.id}: {_describe_lag(row)}"
     yield from dict.fromkeys(line for row in rows for line in row.alert.splitlines())
+
+
+def signing_alerts(rows: Sequence[ReplicaStatus]) -> Iterator[str]:
+    """Yield an alert if no replica that responds has the CA's key. Each replica reports an expired CA itself.
+
+    A replica that joins later does not get the key, so replacing the first replicas loses it. Nothing else shows that
+    until a machine enrols or a certificate is due for renewal.
+    """
+    responding = [row for row in rows if row.role != UNREACHABLE]
+    if responding and all(row.lacks_ca_key for row in responding):
+        subject = "no replica" if len(responding) == len(rows) else "no reachable replica"
+        yield (
+            f"{subject} can sign certificates, so machines cannot enrol or renew "
+            f"(copy {CA_KEY} into a replica's security.tls_dir and restart it)"
+        )
 
 
 def route_warnings(rows: Sequence[ReplicaStatus]) -> Iterator[str]:

@@ -7,8 +7,10 @@ from typing import Literal
 from msgspec import Struct
 
 from cluster.net.topology import PeerRoute
+from scheduler.model.lifecycle import JobState
 from scheduler.model.networking.network import ClusterNetwork
 from scheduler.model.responses.base import Response
+from scheduler.model.responses.jobs import RolloutStatus
 from scheduler.model.responses.nodes import NodeSummary
 
 Health = Literal["healthy", "degraded", "unavailable"]
@@ -63,6 +65,48 @@ class NodeCounts(Struct, frozen=True, kw_only=True):
     allocations: int = 0
 
 
+class UnreadyJob(Struct, frozen=True, kw_only=True):
+    """A service or system job that wants `replicas` allocations, none of which has stayed ready for 10 s or more.
+
+    Attributes:
+        since_ms: The Unix time since which none has. A replica that has loaded a snapshot may give a later time.
+    """
+
+    job: str
+    state: JobState
+    replicas: int
+    since_ms: int
+
+
+class StalledRollout(Struct, frozen=True, kw_only=True):
+    """A job whose rollout has stalled."""
+
+    job: str
+    replicas: int
+    rollout: RolloutStatus
+
+
+class FailingJobs(Struct, frozen=True, kw_only=True):
+    """The jobs that need attention. Each list has the oldest 100 at most, and its total counts the rest too.
+
+    Attributes:
+        rollouts_unchecked: How many rollouts are in progress beyond the oldest 500, which are checked for a stall.
+    """
+
+    unready: tuple[UnreadyJob, ...]
+    unready_total: int
+    stalled: tuple[StalledRollout, ...]
+    stalled_total: int
+    rollouts_unchecked: int
+
+
+class FailingJobsResponse(Response, frozen=True, kw_only=True):
+    """The failing jobs in the caller's namespaces, at the Unix time `time_ms`."""
+
+    time_ms: int
+    jobs: FailingJobs
+
+
 class StatusResponse(Response, frozen=True, kw_only=True, omit_defaults=True):
     """The health of the cluster, as one replica sees it.
 
@@ -74,6 +118,7 @@ class StatusResponse(Response, frozen=True, kw_only=True, omit_defaults=True):
         shard_owners: The replicas that place allocations.
         alerts: The problems that make the cluster degraded.
         warnings: Advice that does not make the cluster degraded.
+        jobs: The failing jobs. They do not affect `health`. Absent if the replica runs an older version.
         nodes: One page of the nodes. `alerts` and `node_counts` cover all nodes.
     """
 
@@ -94,6 +139,7 @@ class StatusResponse(Response, frozen=True, kw_only=True, omit_defaults=True):
     replicas: list[ReplicaSummary]
     node_counts: NodeCounts
     nodes: list[NodeSummary]
+    jobs: FailingJobs | None = None
     next_token: str = ""
 
 

@@ -101,6 +101,7 @@ class StatusReporter:
             can_append=status.can_append,
             lag=replication.driver.core.lag,
             reaches_leader=replication.reaches_leader(),
+            lacks_ca_key=context.credentials is not None and context.credentials.authority is None,
         )
 
     def _skew_alert(self) -> str:

@@ -113,6 +113,7 @@ def _set_back(store: StateStore, by_ms: int, now_ms: int) -> None:
 
     _move_expiring(store, move)
     store.blind_time.clock_set_back(move)
+    store.readiness.clock_set_back(move)
     attempts = store.attempts
     rows = attempts.used_rows()
     for column in (attempts.placed_ms, attempts.ready_ms, attempts.ended_ms):

@@ -7,23 +7,31 @@ import re
 import click
 from msgspec.structs import asdict
 
+from cluster.errors import Forbidden
 from scheduler.model.responses.nodes import NodeSummary
-from scheduler.model.responses.status import ReplicaSummary
+from scheduler.model.responses.status import FailingJobs, FailingJobsResponse, ReplicaSummary, StatusResponse
 from skerry.cli.common import Target, call, target_options, watch_option
-from skerry.cli.output import echo, print_json, print_note, print_table
+from skerry.cli.output import echo, format_age, print_json, print_note, print_table
+from skerry.client.client import Client
 from skerry.client.event_text import some_names
-from skerry.errors import FAILED, OK
+from skerry.errors import FAILED, OK, ApiError
+
+JOBS_LISTED_MAX = 20
 
 
 @click.command()
 @target_options
 @watch_option
 def status(target: Target) -> int:
-    """Show the health of the cluster, its replicas and its nodes.
+    """Show the health of the cluster, its replicas and its nodes, and the jobs that fail.
 
     The cluster is healthy, degraded (it accepts writes but has alerts, such as a replica or node that is down) or
     unavailable (it has no quorum, so only jobs with consistency: available can be changed). Exits 1 when it is
     unavailable. A node is provisional while it takes such jobs from a replica without a quorum.
+
+    Services and system jobs in which no allocation has stayed ready for 10 seconds are listed, and so are stalled
+    rollouts. They change neither the cluster's health nor the exit code. A token that is limited to namespaces sees
+    only these jobs, and only in its namespaces.
 
     Relayed routes between replicas are listed with their round-trip times. With -o wide, all routes are.
     Only the first 100 nodes are listed, but alerts cover all of them.
@@ -33,7 +41,15 @@ def status(target: Target) -> int:
       skerry status
       skerry status --watch -o wide
     """
-    response = call(target, lambda client: client.cluster.status(digest=target.output != "table"))
+    response = call(target, lambda client: _read_status(client, digest=target.output != "table"))
+    if isinstance(response, FailingJobsResponse):
+        if target.output == "json":
+            print_json(response)
+        else:
+            echo("this token is limited to namespaces, so only their jobs are checked")
+            if not _print_failing_jobs(response.jobs, response.time_ms, target):
+                echo("no job is unready, and no rollout has stalled")
+        return OK
     if target.output == "json":
         print_json(response)
         return OK if response.available else FAILED
@@ -42,6 +58,8 @@ def status(target: Target) -> int:
         print_note(f"alert: {alert}")
     for warning in response.warnings:
         print_note(f"warning: {warning}")
+    if response.jobs:
+        _print_failing_jobs(response.jobs, response.time_ms, target)
     print()
     wide = ("election timeout ms", "clock error", "digest")
     print_table(
@@ -74,6 +92,41 @@ def status(target: Target) -> int:
     for why, names in isolation_problems(response.nodes, brief=target.output != "wide").items():
         print_note(f"note: {names}: {why}")
     return OK if response.available else FAILED
+
+
+async def _read_status(client: Client, *, digest: bool) -> StatusResponse | FailingJobsResponse:
+    """Return the cluster's status, or only the failing jobs if the token is limited to namespaces."""
+    try:
+        return await client.cluster.status(digest=digest)
+    except ApiError as error:
+        if error.code != Forbidden.code:
+            raise
+    return await client.cluster.failing_jobs()
+
+
+def _print_failing_jobs(jobs: FailingJobs, now_ms: int, target: Target) -> bool:
+    """Print a line for each failing job, and return whether there was anything to print."""
+    limit = None if target.output == "wide" else JOBS_LISTED_MAX
+    unready, stalled = jobs.unready[:limit], jobs.stalled[:limit]
+    lines = [
+        f"job {entry.job}: no ready allocation for {format_age(entry.since_ms, now_ms)} ({entry.state})"
+        for entry in unready
+    ]
+    for entry in stalled:
+        progress = f"{entry.rollout.updated}/{entry.replicas} updated, {entry.rollout.ready}/{entry.replicas} ready"
+        lines.append(f"job {entry.job}: rollout stalled ({progress})")
+    for count, text in (
+        (jobs.unready_total - len(unready), "more without a ready allocation"),
+        (jobs.stalled_total - len(stalled), "more with a stalled rollout"),
+        (jobs.rollouts_unchecked, "more with a rollout that was not checked"),
+    ):
+        if count:
+            lines.append(f"jobs: {count:,} {text}")
+    if unready or stalled:
+        lines.append("hint: `skerry explain JOB` shows why")
+    for line in lines:
+        print_note(line)
+    return bool(lines)
 
 
 def _replica_row(replica: ReplicaSummary) -> list[object]:

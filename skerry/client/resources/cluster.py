@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from contextlib import aclosing
 
-from scheduler.model.responses.status import StatusResponse
+from scheduler.model.responses.status import FailingJobsResponse, StatusResponse
 from scheduler.model.responses.tokens import AuditResponse, CertificateRevokedResponse
 from scheduler.model.responses.usage import UsageResponse
 from skerry.client.resources.resource import Resource
@@ -25,6 +25,10 @@ class Cluster(Resource):
         return await self._transport.call(
             "GET", "/v1/status", query=None if digest else {"digest": "false"}, returns=StatusResponse
         )
+
+    async def failing_jobs(self) -> FailingJobsResponse:
+        """Get the ``jobs`` of `status`. Unlike that, this also works with a token that is limited to namespaces."""
+        return await self._transport.call("GET", "/v1/failing-jobs", returns=FailingJobsResponse)
 
     async def usage(
         self, *, namespace: str = "", job: str = "", node: str = "", sort: str = "cpu", limit: int = 1000

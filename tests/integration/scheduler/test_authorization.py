@@ -41,6 +41,7 @@ GET    /openapi.json                                 public                 any
 GET    /readyz                                       read                   any
 GET    /metrics                                      read                   none
 GET    /metrics/nodes                                read                   none
+GET    /v1/failing-jobs                              read                   any
 GET    /v1/usage                                     read                   any
 GET    /v1/whoami                                    read                   any
 GET    /v1/status                                    read                   none

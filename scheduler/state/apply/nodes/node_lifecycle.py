@@ -186,6 +186,7 @@ def _mark_node_lost(store: StateStore, entry: Registration, index: int, by: str,
         try:
             after = next_state(attempts.state(row), AttemptEvent.NODE_LOST)
             assert after is not None, "only live attempts are on a node"
+            store.readiness.note(row)
             attempts.set_state(row, after)
             attempts.sequence[row] = NONE  # not needed, but the value is part of the state digest
             attempts.lost_index[row] = index

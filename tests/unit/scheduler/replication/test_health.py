@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from cluster.errors import PeerUnreachable
 from cluster.net.topology import PeerRoute
-from scheduler.api.endpoints.status import alert, replica_alerts, route_warnings
+from scheduler.api.endpoints.status import alert, replica_alerts, route_warnings, signing_alerts
 from scheduler.replication.health import ClusterHealth, ReplicaStatus, quorum_health
 
 
@@ -23,6 +23,13 @@ def test_three_of_three_tolerate_one_failure() -> None:
 def test_two_of_three_tolerate_no_failure() -> None:
     found = quorum_health([row("n1", "leader"), row("n2"), ReplicaStatus("n3", "unreachable")])
     assert (found.available, found.survives) == (True, 0)
+
+
+def test_alert_if_no_replica_can_sign_certificates() -> None:
+    keyless, down = replace(row("n2"), lacks_ca_key=True), ReplicaStatus("n1", "unreachable")
+    assert list(signing_alerts([row("n1", "leader"), keyless])) == []
+    assert next(signing_alerts([keyless])).startswith("no replica can sign certificates")
+    assert next(signing_alerts([down, keyless])).startswith("no reachable replica can sign certificates")
 
 
 def test_a_lone_leader_is_no_quorum() -> None:

@@ -241,6 +241,20 @@ def test_status_prints_alerts_and_does_not_call_a_disconnected_node_ready(monkey
     assert lines[-1].split()[:2] == ["a1", "disconnected"]
 
 
+def test_status_lists_failing_jobs_briefly_and_still_succeeds(monkeypatch, capsys):
+    unready = [{"job": f"a/j{number}", "state": "pending", "since_ms": 1_000} for number in range(100)]
+    stalled = [{"job": "a/web", "replicas": 3, "rollout": {"phase": "stalled", "updated": 1, "ready": 2}}]
+    jobs = {"unready": unready, "unready_total": 5_020, "stalled": stalled, "stalled_total": 1}
+    answer = {"available": True, "summary": "healthy", "time_ms": 43_000, "jobs": jobs}
+    monkeypatch.setattr("skerry.cli.monitor.status.call", lambda target, ask: fake_response(StatusResponse, answer))
+    assert root.run(["status", "--address", "http://127.0.0.1:1", "--token", "x"]) == 0
+    assert capsys.readouterr().out.splitlines()[20:23] == [
+        "job a/j19: no ready allocation for 42s (pending)",
+        "job a/web: rollout stalled (1/3 updated, 2/3 ready)",
+        "jobs: 5,000 more without a ready allocation",
+    ]
+
+
 @pytest.mark.parametrize("request_id", [None, "r-1"])
 def test_request_id_is_mentioned_only_if_the_command_has_one(request_id, capsys):
     root.show_error(OutcomeUnknown("no final answer", request_id=request_id), [])

@@ -71,6 +71,16 @@ def test_backoff_from_a_fast_clock_ends_on_time(error_ms: int) -> None:
     assert world.store.jobs.queue.next_due_ms() == NOW + left_ms
 
 
+@AHEAD
+def test_outage_that_began_under_a_fast_clock_is_reported(error_ms: int) -> None:
+    world = StampedWorld()
+    world.set_clock(error_ms)
+    world.submit(job())
+    world.set_clock(-error_ms)
+    _, since_ms = world.store.readiness.unready(NOW + MINUTE)
+    assert since_ms.tolist() == [NOW]
+
+
 @WRONG
 @pytest.mark.parametrize("started_while_wrong", [False, True])
 def test_nothing_expires_early_or_late(error_ms: int, started_while_wrong: bool) -> None:
