@@ -42,6 +42,11 @@ tests:
       - {series: 'skerry_node_oom_kills_total{node="a1"}', values: 0x60 _ _ 1x8}
       - {series: 'skerry_autoscaler_metric_missing{namespace="shop", workload="web"}', values: 1x70}
       - {series: 'skerry_deadline_jobs{state="at-risk"}', values: 2x70}
+      - {series: 'skerry_can_sign_certificates{instance="n1"}', values: 0x70}
+      - {series: 'skerry_job_unready{instance="n1", namespace="shop", workload="web"}', values: 1x63 stale}
+      - {series: 'skerry_job_unready{instance="n2", namespace="shop", workload="web"}', values: _x64 1x6}
+      - {series: 'skerry_job_rollout_stalled{instance="n1", namespace="shop", workload="api"}', values: 1x70}
+      - {series: 'skerry_failing_jobs_truncated{instance="n1", kind="unready"}', values: 7x70}
     alert_rule_test:
       - alertname: SkerryNoLeader
         eval_time: 65m
@@ -169,6 +174,31 @@ tests:
           - exp_labels: {severity: warning, state: at-risk}
             exp_annotations:
               summary: "2 unfinished jobs have a deadline that is at-risk. See `skerry job ls`."
+      - alertname: SkerryCannotSignCertificates
+        eval_time: 65m
+        exp_alerts:
+          - exp_labels: {severity: critical}
+            exp_annotations:
+              summary: >-
+                No reachable replica can sign certificates, so machines cannot enrol or renew. See `skerry status`.
+      - alertname: SkerryJobUnready
+        eval_time: 65m
+        exp_alerts:
+          - exp_labels: {severity: critical, namespace: shop, workload: web}
+            exp_annotations:
+              summary: "shop/web has no ready allocation. See `skerry explain`."
+      - alertname: SkerryRolloutStalled
+        eval_time: 65m
+        exp_alerts:
+          - exp_labels: {severity: warning, namespace: shop, workload: api}
+            exp_annotations:
+              summary: "The rollout of shop/api has stalled. See `skerry explain`."
+      - alertname: SkerryFailingJobsTruncated
+        eval_time: 65m
+        exp_alerts:
+          - exp_labels: {severity: warning, kind: unready}
+            exp_annotations:
+              summary: "7 unready jobs are beyond the limit for alerts by name. See `skerry job ls`."
       - alertname: SkerryOomKill
         eval_time: 65m
         exp_alerts:
@@ -214,6 +244,11 @@ tests:
       - {series: 'skerry_workload_cpu_throttled_periods_total{namespace="shop", workload="web"}', values: 0+4x70}
       - {series: 'skerry_node_oom_kills_total{node="a1"}', values: 3x60 0x10}
       - {series: 'skerry_autoscaler_metric_missing{namespace="shop", workload="web"}', values: 1x10 0x60}
+      - {series: 'skerry_can_sign_certificates{instance="n1"}', values: 1x70}
+      - {series: 'skerry_can_sign_certificates{instance="n4"}', values: 0x70}
+      - {series: 'skerry_job_unready{namespace="shop", workload="web"}', values: 1 stale}
+      - {series: 'skerry_job_rollout_stalled{namespace="shop", workload="api"}', values: 1 stale}
+      - {series: 'skerry_failing_jobs_truncated{kind="unchecked"}', values: 9 9 0x68}
     promql_expr_test:
       - {expr: 'count_over_time(ALERTS{alertstate="firing"}[70m])', eval_time: 69m, exp_samples: []}
 

@@ -41,6 +41,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The cluster's CA expires within 90 days.
+      - alert: SkerryCannotSignCertificates
+        expr: max(skerry_can_sign_certificates) == 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: No reachable replica can sign certificates, so machines cannot enrol or renew. See `skerry status`.
 
   - name: skerry-scheduling
     rules:
@@ -121,6 +127,25 @@ groups:
 
   - name: skerry-workloads
     rules:
+      # The window bridges a change of leader, and a crash loop whose runs last some seconds.
+      - alert: SkerryJobUnready
+        expr: max by (namespace, workload) (max_over_time(skerry_job_unready[1m])) > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.namespace }}/{{ $labels.workload }} has no ready allocation. See `skerry explain`."
+      - alert: SkerryRolloutStalled
+        expr: max by (namespace, workload) (max_over_time(skerry_job_rollout_stalled[1m])) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "The rollout of {{ $labels.namespace }}/{{ $labels.workload }} has stalled. See `skerry explain`."
+      - alert: SkerryFailingJobsTruncated
+        expr: max by (kind) (skerry_failing_jobs_truncated) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} {{ $labels.kind }} jobs are beyond the limit for alerts by name. See `skerry job ls`."
       - alert: SkerryStartFailures
         expr: >-
           sum(rate(skerry_node_start_failures_total[5m]))

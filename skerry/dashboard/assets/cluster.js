@@ -17,6 +17,7 @@ import {
   facts,
   field,
   heading,
+  jobLink,
   nodeCount,
   nodeLink,
   plural,
@@ -26,6 +27,7 @@ import {
   tone,
 } from './widgets.js';
 
+const FAILING_JOBS_MAX = 5;
 const SIDES = ['A', 'B', 'C'];
 /** @type {import('./chart.js').LoadSeries[]} */
 const THROUGHPUT_SERIES = [
@@ -322,6 +324,27 @@ function comparison(state) {
   );
 }
 
+/**
+ * The first few failing jobs. A longer list would push the topology off the screen.
+ * @param {Api.FailingJobs} jobs
+ * @param {number} nowMs
+ */
+function failingJobs(jobs, nowMs) {
+  const unready = jobs.unready.slice(0, FAILING_JOBS_MAX).map(({ job, state, since_ms: sinceMs }) =>
+    h('div', jobLink(job), ` has had no ready allocation for ${seconds((nowMs - sinceMs) / 1000)} (${state}).`)
+  );
+  const stalled = jobs.stalled.slice(0, FAILING_JOBS_MAX).map(({ job, replicas, rollout }) =>
+    h('div', 'The rollout of ', jobLink(job), ` has stalled: ${rollout.ready} of ${replicas} ready.`)
+  );
+  const more = (count) => count > 0 && h('div', `And ${plural(count, 'more job')}.`);
+  const unchecked = jobs.rollouts_unchecked;
+  return [
+    unready.length > 0 && h('div.notice.bad', unready, more(jobs.unready_total - unready.length)),
+    stalled.length > 0 && h('div.notice.warn', stalled, more(jobs.stalled_total - stalled.length)),
+    unchecked > 0 && h('p.notice.warn', `Not checked for a stall: ${plural(unchecked, 'rollout')}.`),
+  ];
+}
+
 /** @type {import('./main.js').Page} */
 export const clusterPage = {
   /** The ring is large, so it is loaded only when its owners change. */
@@ -350,6 +373,7 @@ export const clusterPage = {
         }),
       ),
       state.chaos_error && h('p.notice.warn', `Some faults may not be shown: ${state.chaos_error}`),
+      status?.jobs && failingJobs(status.jobs, status.time_ms),
       h(
         'div.columns.wide',
         card(

@@ -265,6 +265,22 @@ async def test_load_stays_out_of_the_job_list(browser, dev, client):
 
 
 @pytest.mark.slow
+async def test_main_page_names_a_crash_loop_and_a_stalled_rollout(browser, dev, client):
+    await client.jobs.submit(service("crashes", command=["/bin/false"]))
+    stalls = service("stalls", replicas=2, progressDeadlineSeconds=3)
+    await client.jobs.submit(stalls)
+    async with visit(browser, dev, "jobs/default/stalls") as page:
+        await shows(page, "running")
+        await client.jobs.submit(stalls | {"readinessProbe": {"exec": {"command": ["/bin/false"]}}})
+    async with visit(browser, dev, "") as page:
+        await shows(page, "The rollout of stalls has stalled")
+        await shows(page, "crashes has had no ready allocation for", limit_s=30)
+        await shows(page, "Healthy")
+    for name in ("crashes", "stalls"):
+        await client.jobs.stop(name)
+
+
+@pytest.mark.slow
 async def test_without_a_quorum_a_change_is_provisional_or_fails(browser, dev, client):
     await client.jobs.submit(service("strong", replicas=0))
     await client.jobs.submit(service("either", replicas=0, consistency="available"))

@@ -29,7 +29,13 @@ from tests.support import images
 
 DEPLOY = EXAMPLES.parent / "deploy"
 TRACE, CALLER = "4bf92f3577b34da6a3ce929d0e0e4700", "00f067aa0ba90200"
-RARE = {"skerry_autoscaler_metric_missing", "skerry_placement_rejections_total", "skerry_placement_phase_seconds"}
+RARE = {
+    "skerry_autoscaler_metric_missing",
+    "skerry_job_rollout_stalled",
+    "skerry_job_unready",
+    "skerry_placement_rejections_total",
+    "skerry_placement_phase_seconds",
+}
 """Names that the alerts mention, but that have no series in this test."""
 pytestmark = [pytest.mark.root, pytest.mark.skipif(not shutil.which("promtool"), reason="needs Prometheus")]
 

@@ -40,10 +40,21 @@ def test_crash_loop_fails_wait_is_listed_and_is_followed_by_logs(small: CliClust
             assert [logs.stdout.readline() for _ in range(2)] == ["[default/flaky.0] up\n"] * 2
             assert "code 7" in small.run("job", "show", "flaky").stdout
             wait_for_output(small, r"crash-looping +0/1 +[3-9]", "job", "ls")
+            check_status_names_flaky(small)
             small.json("stop", "flaky")
             assert logs.wait(COMMAND_S) == 0
         finally:
             logs.kill()
+
+
+def check_status_names_flaky(cluster: CliCluster) -> None:
+    named = r"\njob default/flaky: no ready allocation for \d+s"
+    wait_for_output(cluster, f"(?s)^healthy.*{named}", "status")
+    assert [entry["job"] for entry in cluster.json("status")["jobs"]["unready"]] == ["default/flaky"]
+    for namespace in ("default", "other"):
+        token = cluster.json("token", "create", namespace, "--namespace", namespace)["token"]
+        ran = cluster.run("status", "--token", token)
+        assert (ran.returncode, "flaky" in ran.stdout, "a1" in ran.stdout) == (0, namespace == "default", False)
 
 
 def test_demo_detects_cgroups(small: CliCluster) -> None:
@@ -63,6 +74,12 @@ def test_status_is_degraded_while_an_agent_is_down(small: CliCluster) -> None:
     finally:
         os.kill(int(pid), signal.SIGCONT)
     wait_for_output(small, "^healthy", "status")
+
+
+def test_status_is_degraded_without_the_key_of_the_ca(small: CliCluster) -> None:
+    (small.directory / "tls" / "n1" / "ca-key.pem").unlink()
+    small.json("chaos", "inject", "kill", "--target", "replica:n1", "--for", "100ms")
+    wait_for_output(small, r"(?s)^degraded.*\nalert: no replica can sign certificates", "status")
 
 
 def wait_for_output(cluster: CliCluster, pattern: str, *arguments: str) -> None:
