@@ -36,6 +36,7 @@ from scheduler.explain.reasons import (
     replacements,
     system_claims_against,
 )
+from scheduler.explain.rollouts import revisions_by_allocation
 from scheduler.jobspec.affinity import RESERVED_PREFIX
 from scheduler.model.containers import drivers
 from scheduler.model.resources import RESOURCES, STORAGE, requests_of
@@ -195,6 +196,7 @@ def _build_explanation(
         scores=scores,
         replaced=replacements(state.store, job),
         placements=placement_reasons(state.store, job),
+        revisions=revisions_by_allocation(state.store, job),
         drivers=_driver_choice(state, record, row, best.node if best else None),
     )
 

@@ -12,6 +12,7 @@ from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import NONE
 from scheduler.state.tables.jobs import JobRecord
 
+REVISIONS_LISTED: Final = 100
 ALLOCATIONS_MAX: Final = 1000
 """How many old allocations are searched for one that is not ready."""
 
@@ -32,6 +33,16 @@ def describe_wait(store: StateStore, job: JobRecord, now_ms: int) -> str:
     if rollback.is_automatic(job) and not job.rollout.failing_ms:
         return f"{stalled}, which is not the revision's fault, so it is not rolled back"
     return stalled
+
+
+def revisions_by_allocation(store: StateStore, job: JobRecord) -> dict[str, int]:
+    """Return `Explanation.revisions`."""
+    ordinals = job.ordinals
+    revisions = store.revisions.of_many(job, ordinals)
+    if (revisions == job.revision_start).all():
+        return {}
+    listed = zip(ordinals[:REVISIONS_LISTED].tolist(), revisions[:REVISIONS_LISTED].tolist(), strict=True)
+    return {job.allocation(ordinal): revision for ordinal, revision in listed}
 
 
 def _cause(store: StateStore, job: JobRecord, step: Step) -> str:

@@ -210,6 +210,7 @@ class AllocationListing:
         self.cut_after = None if next(ordinals, None) is None else listed[-1]
         self._ordinals = np.array(listed, dtype=np.int64)
         self._rows = job.newest[self._ordinals]
+        self._revisions = store.revisions.of_many(job, self._ordinals)
         self._waiting = np.array([ordinal in job.pending for ordinal in listed], dtype=bool)
 
     def freeze(self) -> None:
@@ -224,11 +225,11 @@ class AllocationListing:
         rows = self._rows[first:end]
         described = iter(describe_attempts(self._attempts, self._nodes, self._job, rows[rows != NONE]))
         allocations = []
-        for ordinal, row, waits in zip(
-            self._ordinals[first:end].tolist(), rows.tolist(), self._waiting[first:end].tolist(), strict=True
-        ):
+        columns = (self._ordinals, self._rows, self._waiting, self._revisions)
+        for ordinal, row, waits, revision in zip(*(column[first:end].tolist() for column in columns), strict=True):
             newest = next(described) if row != NONE else _unplaced(allocation_id(*self._job, ordinal))
-            allocations.append(Allocation(*astuple(newest), waiting=waits, previous=self._older(row)))
+            older = self._older(row)
+            allocations.append(Allocation(*astuple(newest), waiting=waits, previous=older, revision=revision))
         return allocations
 
     def json(self) -> bytes:
@@ -295,7 +296,8 @@ def allocation(store: StateStore, allocation: str) -> Allocation | None:
         store.attempts, store.nodes, (job.namespace, job.name), np.array(rows, dtype=np.int64)
     )
     newest = described[0] if described else _unplaced(allocation)
-    return Allocation(*astuple(newest), waiting=ordinal in job.pending, previous=described[1:])
+    revision = store.revisions.of(job, ordinal)
+    return Allocation(*astuple(newest), waiting=ordinal in job.pending, previous=described[1:], revision=revision)
 
 
 def _unplaced(allocation: str) -> Attempt:

@@ -363,13 +363,14 @@ def print_allocations(
     target: Target, attempts: Sequence[Attempt], hide: Collection[str] = (), provisional_epoch: int | None = None
 ) -> None:
     """Print a table of the allocations' latest attempts. Attempts from `provisional_epoch` on are marked."""
-    wide: tuple[str, ...] = ("attempt", "epoch", "pid")
+    details = ("attempt", "epoch", "pid")
     network = {"address": "address", "host ports": "ports"}
-    columns = ("allocation", "node", "state", "ready", "restarts", "age", "driver", "last exit", *network, *wide)
+    columns = ("allocation", "node", "revision", "state", "ready", "restarts", "age", "driver", "last exit")
     rows = [
         [
             attempt.id,
             attempt.node,
+            attempt.revision if isinstance(attempt, Allocation) else None,
             format_state(
                 shown_state(attempt), provisional=provisional_epoch is not None and attempt.epoch >= provisional_epoch
             ),
@@ -387,9 +388,8 @@ def print_allocations(
         for attempt in attempts
     ]
     unused = [column for column, name in network.items() if not any(getattr(attempt, name) for attempt in attempts)]
-    if all(attempt.driver in ("", "oci") for attempt in attempts):
-        wide += ("driver",)
-    print_table(columns, rows, hide=(*hide, *unused, *target.unless_wide(*wide)))
+    wide = (*details, "driver") if all(attempt.driver in ("", "oci") for attempt in attempts) else details
+    print_table((*columns, *network, *details), rows, hide=(*hide, *unused, *target.unless_wide(*wide)))
 
 
 def print_containers(attempts: Sequence[Attempt]) -> None:

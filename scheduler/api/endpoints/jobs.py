@@ -56,6 +56,7 @@ from scheduler.explain.placement import (
     why_not_placed,
 )
 from scheduler.explain.reasons import describe_restarting
+from scheduler.explain.rollouts import describe_wait
 from scheduler.jobspec.cron import check_fires
 from scheduler.jobspec.export import export_job
 from scheduler.jobspec.resolve import resolve_object
@@ -440,7 +441,7 @@ class JobHandlers:
             with state.store.jobs.guard(job, "explaining"):
                 detail = replace(
                     detail,
-                    rollout=state.rollout(key, now_ms),
+                    rollout=replace(state.rollout(key, now_ms), reason=describe_wait(state.store, job, now_ms)),
                     ready_for_ms=ready_for_ms(state.store, job, now_ms),
                     failed_dependency=failed_dependency(state.store, job),
                 )

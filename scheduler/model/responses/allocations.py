@@ -53,6 +53,8 @@ class Allocation(Attempt, frozen=True, gc=False, kw_only=True):
     """Whether the allocation is waiting for its next attempt to be placed."""
     previous: list[Attempt]
     """The earlier attempts that are still kept, newest first."""
+    revision: int = 0
+    """The first version of the revision that it has. Its next attempt runs that, unless the rollout advances it."""
 
 
 class AllocationCounts(Struct, frozen=True, gc=False):

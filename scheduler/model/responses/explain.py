@@ -150,6 +150,8 @@ class Explanation(ProvisionalRead, frozen=True, kw_only=True):
     """Newest first."""
     placements: list[PlacementReason] = field(default_factory=list)
     """For those of the job's first 10 allocations that are placed."""
+    revisions: dict[str, int] = field(default_factory=dict)
+    """While some allocations have an earlier revision than the job, the revisions of the first 100."""
     drivers: DriverChoice | None = None
     autoscaling: AutoscalingStatus | None = None
     """Without the time series."""

@@ -142,7 +142,7 @@ class MergeRecord(Struct, frozen=True, omit_defaults=True):
     """The request that made the edit."""
 
 
-class RolloutStatus(Struct, frozen=True):
+class RolloutStatus(Struct, frozen=True, omit_defaults=True):
     """The progress of a job's rollout. A drain does not count as a rollout."""
 
     phase: Phase
@@ -151,6 +151,8 @@ class RolloutStatus(Struct, frozen=True):
     updated: int
     """How many allocations have the current revision."""
     ready: int
+    reason: str = ""
+    """What the rollout waits for. Only the description of a single job has it."""
 
 
 class JobLimits(Struct, frozen=True):

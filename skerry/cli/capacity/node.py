@@ -161,7 +161,7 @@ def show_node(target: Target, name: str) -> int:
         echo(f"used       {used.cpu_ns / 1e9:,.1f} s of CPU time so far, {used.memory_bytes / (1 << 20):.0f} MiB")
     if response.allocations:
         print()
-        print_allocations(target, response.allocations, hide=("node", "last exit"))
+        print_allocations(target, response.allocations, hide=("node", "revision", "last exit"))
     return 0
 
 

@@ -95,6 +95,9 @@ def _print_reasons(response: Explanation) -> None:
 def _print_placement(response: Explanation) -> None:
     if (nearest := response.nearest) and nearest.change not in response.reason:
         echo(f"nearest: {nearest.node}: {nearest.change}")
+    if response.revisions:
+        print()
+        print_table(("allocation", "revision"), list(response.revisions.items()))
     _print_reasons(response)
     if replaced := response.replaced:
         echo("\nmoved or restarted, newest first:")

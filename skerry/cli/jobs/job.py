@@ -197,7 +197,10 @@ def show_job(target: Target, name: str, limits: bool, show_all: bool, at: str | 
         return exit_code
     _print_summary(response, name)
     print()
-    print_allocations(target, response.allocations, provisional_epoch=response.provisional_epoch)
+    rollout = response.rollout
+    is_updating = rollout is not None and (rollout.phase != "done" or rollout.updated < response.replicas)
+    hide = () if is_updating else target.unless_wide("revision")
+    print_allocations(target, response.allocations, hide, provisional_epoch=response.provisional_epoch)
     print_containers(response.allocations)
     for allocation in response.allocations:
         if failure := allocation.probe_failure:
@@ -230,6 +233,8 @@ def _print_summary(response: JobDetail, name: str) -> None:
         )
     if response.rollout and response.rollout.phase != "done":
         echo(format_rollout(response, response.rollout))
+        if response.rollout.phase != "canary" and response.rollout.reason not in response.reason:
+            echo(response.rollout.reason)
     if response.schedule:
         echo(_format_schedule(response))
     # The reason, which is printed below, may describe the deadline already.

@@ -156,7 +156,7 @@ function allocations(job, measured = {}) {
       'State',
       'Node',
       'Driver',
-      '#Version',
+      '#Revision',
       '#Attempt',
       '#Restarts',
       '#CPU',
@@ -174,7 +174,7 @@ function allocations(job, measured = {}) {
       ),
       nodeLink(each.node),
       driver(each),
-      each.version,
+      each.revision,
       each.attempt,
       each.restarts,
       measured[each.id] && cpu(measured[each.id].cpu_millicores),
@@ -188,7 +188,7 @@ function allocations(job, measured = {}) {
 
 /** @param {Api.DashboardState} state */
 function rolloutCard(state, job) {
-  const { phase, revision, updated, ready } = job.rollout ?? {};
+  const { phase, revision, updated, ready, reason } = job.rollout ?? {};
   if (!PHASES[phase]) return null;
   return card(
     `Rollout of version ${revision}`,
@@ -200,8 +200,9 @@ function rolloutCard(state, job) {
     h(
       'p.text',
       PHASES[phase],
-      job.auto_rollback && phase === 'rolling' && ' If the rollout stalls, it is rolled back.',
+      job.auto_rollback && phase === 'rolling' && ' If the revision does not come up, it is rolled back.',
     ),
+    phase !== 'canary' && reason && h('p.soft', reason),
   );
 }
 

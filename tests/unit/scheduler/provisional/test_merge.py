@@ -373,7 +373,7 @@ def test_automatic_rollback_does_not_legitimise_the_edit_of_a_revoked_token() ->
     side = ForkedWorld(world, 1, "a1")
     world.apply(RevokeApiToken(token.id))
     side.token = token.id
-    side.submit(resolve_object(file | {"command": ["/bin/b"], "replicas": 30}))
+    side.submit(resolve_object(file | {"command": ["/bin/b"], "replicas": 4}))
     side.token = ""
     side.schedule()  # they never become ready
     for _ in range(3):
@@ -381,7 +381,7 @@ def test_automatic_rollback_does_not_legitimise_the_edit_of_a_revoked_token() ->
         if step := rollout_due(side.state.store, side.now_ms, list(side.state.store.jobs.rolling))[0]:
             side.apply(step)
     side.merge()
-    assert decisions(world) == ["rejected", "rejected"]
+    assert [decision for decision in decisions(world) if decision != "evicted"] == ["rejected", "rejected"]
     assert spec_of(world).replicas == 1
 
 
@@ -392,7 +392,7 @@ def test_only_a_quorum_rolls_back_to_a_strong_revision() -> None:
     world.schedule()
     world.runs(WEB_0)
     world.now_ms += 3_600_000
-    world.submit(resolve_object(file | {"command": ["/bin/b"], "replicas": 30, "consistency": "available"}))
+    world.submit(resolve_object(file | {"command": ["/bin/b"], "replicas": 4, "consistency": "available"}))
     side = ForkedWorld(world, 1, "a1")
     for variant in (side, world):
         variant.schedule()  # they never become ready

@@ -1,0 +1,355 @@
+"""A bad release meets an ordinary event. The tests look at what the nodes are told to run."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from scheduler.explain.placement import explain
+from scheduler.jobspec.resolve import resolve_object
+from scheduler.model import commands
+from scheduler.model.types import ResolvedJob
+from scheduler.state.apply.jobs.history import REVISIONS_KEPT
+from tests.support.scheduler.forks import ForkedWorld, decisions
+from tests.support.scheduler.rollouts import WEB, RolloutWorld
+from tests.support.scheduler.scheduler_world import BAD, STOPPED, job
+from tests.support.scheduler.state_queries import job_detail
+
+ONE_AT_A_TIME = {"rollingUpdate": {"maxUnavailable": 1, "maxSurge": 0}}
+SURGE = {"rollingUpdate": {"maxUnavailable": 0, "maxSurge": 1}}
+ROLLS_BACK = ONE_AT_A_TIME | {"auto_rollback": True}
+DEADLINE_S = 20
+APART = {
+    "podAntiAffinity": {
+        "requiredDuringSchedulingIgnoredDuringExecution": [
+            {"labelSelector": {"matchLabels": {"app": "web"}}, "topologyKey": "skerry/node"}
+        ]
+    }
+}
+
+
+def cpu(amount: str) -> dict[str, Any]:
+    return {"resources": {"requests": {"cpu": amount}}}
+
+
+BAD_RELEASES = {
+    "never-ready": ("bad", {}),
+    "exits": ("exits", {}),
+    "too-large": ("2", cpu("3900m") | {"nodeSelector": {"size": "large"}}),
+}
+
+
+class Cluster(RolloutWorld):
+    """Nodes on which the release ``exits`` exits, and those in `unready` fail their probes."""
+
+    def __init__(self, nodes: int = 3, **fields: Any) -> None:
+        super().__init__(*(f"a{number + 1}" for number in range(nodes)))
+        self.unready = {"bad"}
+        self.fields = {"replicas": 3, "strategy": ONE_AT_A_TIME, "on_disconnect": "replace"} | fields
+        self.fields = {name: value for name, value in self.fields.items() if value is not None}
+        self.release("1")
+
+    def file(self, release: str, **fields: Any) -> ResolvedJob:
+        common = {"name": "web", "command": ["/bin/a"], "env": {"V": release}, "labels": {"app": "web"}}
+        return resolve_object(common | {"progressDeadlineSeconds": DEADLINE_S} | self.fields | fields)
+
+    def release(self, release: str, **fields: Any) -> None:
+        assert self.submit(self.file(release, **fields)).ok
+        self.settle(seconds=15)
+
+    def scale(self, replicas: int) -> None:
+        assert self.apply(commands.ScaleJob("default", "web", replicas, f"scale-{self.now_ms}", self.now_ms)).ok
+
+    def nodes_act(self, *, broken: str = "") -> None:
+        self.schedule()
+        for entry in map(self.state.registration, list(self.state.store.nodes.slot_of)):
+            if entry is None or entry.lost_index:
+                continue
+            assigned, stops = self.state.desired_for(entry.node)
+            where: dict[str, Any] = {"node": entry.node, "incarnation": entry.incarnation}
+            for stop in stops:
+                self.report(stop.allocation, "exited", STOPPED, epoch=stop.epoch, **where)
+            for one in assigned:
+                release = one.workload.task.env.get("V")
+                end = BAD if release == "exits" else None
+                state = "exited" if end else "running"
+                self.report(one.allocation, state, end, epoch=one.epoch, ready=release not in self.unready, **where)
+
+    def serving(self) -> Counter[str]:
+        """Count the ready copies by release."""
+        store = self.state.store
+        return Counter(
+            one.workload.task.env["V"]
+            for node in store.nodes.slot_of
+            for one in self.state.desired_for(node)[0]
+            if one.workload.job == "web" and store.attempts.is_ready(store.find(one.allocation, one.epoch))
+        )
+
+    def good_copy(self) -> tuple[str, str]:
+        """Return the last ready allocation of the first release, and its node."""
+        *_, last = (one for one in job_detail(self.state, WEB).allocations if one.ready and one.revision == 1)
+        assert last.node is not None
+        return last.id, last.node
+
+    def reason(self) -> str:
+        explanation = explain(self.state, WEB, self.now_ms)
+        assert explanation is not None
+        return explanation.reason
+
+    def was_rolled_back(self) -> bool:
+        return any(revision.rolled_back_from for revision in self.state.history(WEB) or ())
+
+
+def crash(cluster: Cluster) -> None:
+    cluster.ends(cluster.good_copy()[0], BAD)
+
+
+def reboot(cluster: Cluster) -> None:
+    cluster.register(cluster.good_copy()[1], incarnation="i2", boot="b2")
+
+
+def lose_node(cluster: Cluster) -> None:
+    cluster.lose(cluster.good_copy()[1])
+
+
+def evict(cluster: Cluster) -> None:
+    _, node = cluster.good_copy()
+    cluster.submit(job("urgent", cpu_millicores=4000, priority=100, node_selector=(("skerry/node", node),)))
+    cluster.settle(seconds=3)
+    assert cluster.state_of("default/urgent.0") == "running"
+    cluster.stop("urgent")
+
+
+def fail_probes(cluster: Cluster) -> None:
+    cluster.unready.add("1")
+    cluster.settle(seconds=4)
+    cluster.unready.remove("1")
+
+
+EVENTS = [crash, reboot, lose_node, evict, fail_probes]
+
+
+@pytest.mark.parametrize("event", EVENTS)
+@pytest.mark.parametrize("release", BAD_RELEASES)
+@pytest.mark.parametrize(
+    ("fields", "floor"),
+    [({}, 2), ({"strategy": SURGE}, 3), ({"gang": True}, 2), ({"podManagementPolicy": "OrderedReady"}, 2)],
+    ids=["rolling", "surge", "gang", "ordered"],
+)
+def test_good_copies_return_with_their_revision(
+    event: Callable[[Cluster], None], release: str, fields: dict[str, Any], floor: int
+) -> None:
+    cluster = Cluster(**fields)
+    name, changes = BAD_RELEASES[release]
+    cluster.release(name, **changes)
+    assert cluster.serving() == {"1": floor}
+    event(cluster)
+    cluster.settle(seconds=30)
+    assert cluster.serving() == {"1": floor}
+    assert "its rollout has stalled" in cluster.reason()
+    cluster.release("3")
+    cluster.settle(seconds=10)
+    assert cluster.serving() == {"3": 3}
+
+
+@pytest.mark.parametrize("event", [crash, reboot, evict, fail_probes])
+@pytest.mark.parametrize("release", ["bad", "2"], ids=["never-ready", "no-node"])
+def test_system_job_keeps_its_good_copies(event: Callable[[Cluster], None], release: str) -> None:
+    cluster = Cluster(kind="system", replicas=None, on_disconnect=None, strategy=None)
+    cluster.release(release, **({"nodeSelector": {"rol": "edge"}} if release == "2" else {}))
+    event(cluster)
+    cluster.settle(seconds=30)
+    assert (cluster.serving(), cluster.rollout().phase) == ({"1": 2}, "stalled")
+
+
+def test_system_job_without_a_node_is_rolled_back() -> None:
+    cluster = Cluster(kind="system", replicas=None, on_disconnect=None, strategy={"auto_rollback": True})
+    cluster.release("2", nodeSelector={"rol": "edge"})
+    assert "rol=edge" in cluster.reason()
+    cluster.settle(seconds=DEADLINE_S)
+    assert cluster.serving() == {"1": 3}
+
+
+def test_system_job_leaves_the_other_nodes_once_its_revision_has_one() -> None:
+    cluster = Cluster(kind="system", replicas=None, on_disconnect=None, strategy=None)
+    cluster.release("2", nodeSelector={"role": "edge"})
+    cluster.apply(commands.SetNodeLabels("a3", {"role": "edge"}, (), cluster.now_ms))
+    cluster.settle(seconds=30)
+    assert (cluster.serving(), cluster.rollout().phase) == ({"2": 1}, "done")
+
+
+def test_new_node_gets_the_stable_revision_of_a_stalled_system_job() -> None:
+    cluster = Cluster(kind="system", replicas=None, on_disconnect=None, strategy=None)
+    cluster.release("bad")
+    cluster.register("a4")
+    cluster.settle(seconds=5)
+    assert cluster.serving() == {"1": 3}
+
+
+def test_old_copy_returns_with_its_own_requests_and_rules() -> None:
+    cluster = Cluster(nodes=1, **cpu("1"))
+    cluster.release("2", affinity=APART, **cpu("3"))
+    crash(cluster)
+    cluster.settle(seconds=5)
+    assert (cluster.serving(), cluster.free("a1")[0]) == ({"1": 2}, 2000)
+
+
+@pytest.mark.parametrize("event", [*EVENTS, lambda cluster: cluster.cordon(cluster.good_copy()[1], "draining")])
+def test_canary_waits_for_its_promotion(event: Callable[[Cluster], None]) -> None:
+    cluster = Cluster(strategy=ONE_AT_A_TIME | {"canary": 1})
+    cluster.release("2")
+    event(cluster)
+    cluster.scale(5)
+    cluster.settle(seconds=30)
+    assert (cluster.serving(), cluster.rollout().phase) == ({"1": 4, "2": 1}, "canary")
+    cluster.promote()
+    cluster.settle(seconds=30)
+    assert cluster.serving() == {"2": 5}
+
+
+def test_added_replicas_run_the_stable_revision_until_the_new_one_is_ready() -> None:
+    cluster = Cluster()
+    cluster.release("bad")
+    cluster.scale(5)
+    cluster.settle(seconds=5)
+    assert cluster.serving() == {"1": 4}
+
+
+@pytest.mark.parametrize("strategy", [ONE_AT_A_TIME, SURGE])
+def test_fix_rolls_out_when_no_copy_is_ready(strategy: dict[str, Any]) -> None:
+    cluster = Cluster(strategy=strategy)
+    cluster.unready.add("1")
+    cluster.release("bad")
+    cluster.release("3")
+    cluster.settle(seconds=10)
+    assert cluster.serving() == {"3": 3}
+
+
+def test_second_bad_release_replaces_the_broken_copy_and_not_one_that_fails_for_a_moment() -> None:
+    cluster = Cluster()
+    cluster.report("default/web.2", "running", ready=False)
+    cluster.release("bad")  # it takes the copy that is not ready
+    cluster.unready.add("1")
+    cluster.settle(seconds=1)
+    cluster.release("exits")
+    cluster.unready.remove("1")
+    cluster.settle(seconds=1)
+    assert cluster.serving() == {"1": 2}
+
+
+@pytest.mark.parametrize("recovers", [False, True])
+def test_scale_down_does_not_let_a_bad_release_take_the_last_copy(recovers: bool) -> None:
+    cluster = Cluster()
+    cluster.report("default/web.2", "running", ready=False)
+    cluster.release("bad")
+    cluster.scale(1)
+    if recovers:  # it was only slow to start
+        cluster.unready.clear()
+    for _ in range(30):
+        cluster.settle(seconds=1)
+        assert cluster.serving()
+    assert cluster.serving() == {"bad" if recovers else "1": 1}
+
+
+def test_history_keeps_every_revision_that_an_allocation_has() -> None:
+    count = REVISIONS_KEPT + 3
+    cluster = Cluster(replicas=count, strategy={"type": "OnDelete"})
+    for ordinal in range(1, count):
+        cluster.submit(cluster.file(str(ordinal + 1)))
+        cluster.scale(ordinal)
+        cluster.settle(seconds=1)
+        cluster.scale(count)
+        cluster.settle(seconds=1)
+    assert cluster.serving() == {str(release + 1): 1 for release in range(count)}
+
+
+def test_change_of_strategy_resumes_a_stalled_rollout() -> None:
+    cluster = Cluster(strategy=SURGE, affinity=APART)
+    cluster.release("2")
+    cluster.settle(seconds=DEADLINE_S)
+    assert "stalled at 0 of 3: default/web.3 (revision 2) waits for a node" in cluster.reason()
+    cluster.release("2", strategy={"rollingUpdate": {"maxUnavailable": 1, "maxSurge": 1}})
+    cluster.settle(seconds=10)
+    assert cluster.serving() == {"2": 3}
+
+
+@pytest.mark.parametrize("release", BAD_RELEASES)
+@pytest.mark.parametrize("strategy", [ONE_AT_A_TIME, SURGE])
+def test_own_failure_is_rolled_back(release: str, strategy: dict[str, Any]) -> None:
+    cluster = Cluster(strategy=strategy | {"auto_rollback": True})
+    name, changes = BAD_RELEASES[release]
+    cluster.release(name, **changes)
+    cluster.settle(seconds=DEADLINE_S)
+    assert (cluster.was_rolled_back(), cluster.serving()) == (True, {"1": 3})
+
+
+def set_quota(cluster: Cluster, millicores: int) -> None:
+    assert cluster.apply(commands.SetNamespace("default", {"cpu": millicores}, (), 0, cluster.now_ms)).ok
+
+
+def first_node(cluster: Cluster) -> str:
+    return cluster.formatted("default/web.0").node or ""
+
+
+def uncordon(cluster: Cluster) -> None:
+    for node in ("a1", "a2", "a3"):
+        cluster.cordon(node, "ready")
+
+
+OBSTACLES: dict[str, tuple[Callable[[Cluster], object], Callable[[Cluster], object]]] = {
+    "lost": (lambda cluster: cluster.lose(first_node(cluster)), lambda cluster: cluster.register(first_node(cluster))),
+    "cordoned": (lambda cluster: cluster.cordon(first_node(cluster)), uncordon),
+    "quota": (lambda cluster: set_quota(cluster, 6000), lambda cluster: set_quota(cluster, 20_000)),
+    "scaled": (lambda cluster: cluster.scale(9), lambda cluster: cluster.scale(3)),
+}
+
+
+@pytest.mark.parametrize("obstacle", OBSTACLES)
+@pytest.mark.parametrize("request_cpu", ["3", "3500m"])
+@pytest.mark.parametrize("lasts_s", [DEADLINE_S - 2, 3 * DEADLINE_S])
+def test_stall_that_is_not_the_revisions_fault_is_not_rolled_back(
+    obstacle: str, request_cpu: str, lasts_s: int
+) -> None:
+    cluster = Cluster(strategy=ROLLS_BACK, **cpu("3"))
+    cluster.submit(cluster.file("slow", **cpu(request_cpu)))
+    begin, end = OBSTACLES[obstacle]
+    begin(cluster)
+    cluster.settle(seconds=lasts_s)
+    if lasts_s > DEADLINE_S:
+        assert "so it is not rolled back" in cluster.reason()
+    end(cluster)
+    cluster.unready.add("slow")
+    cluster.settle(seconds=5)
+    cluster.unready.clear()
+    cluster.settle(seconds=20)
+    assert (cluster.was_rolled_back(), cluster.serving()) == (False, {"slow": 3})
+
+
+def test_merge_adopts_a_copy_that_runs_its_allocations_revision() -> None:
+    cluster = Cluster(consistency="available")
+    cluster.release("bad")
+    allocation, node = cluster.good_copy()
+    side = ForkedWorld(cluster, 1, *{"a1", "a2", "a3"} - {node})
+    side.lose(node)
+    side.start(allocation)
+    cluster.lose(node)
+    side.merge()
+    assert (decisions(cluster), cluster.serving()) == (["adopted"], {"1": 2})
+
+
+@pytest.mark.parametrize("is_ready", [True, False])
+def test_merge_advances_an_allocation_only_for_a_copy_that_works(is_ready: bool) -> None:
+    cluster = Cluster(consistency="available")
+    side = ForkedWorld(cluster, 1, "a1", "a2", "a3")
+    side.report("default/web.2", "running", ready=False)
+    side.submit(cluster.file("2"))  # this side begins with the last allocation, and the other with the first
+    side.ends("default/web.2", STOPPED)
+    side.start()
+    side.report("default/web.2", "running", ready=is_ready)
+    cluster.now_ms += 10_000
+    side.merge()
+    revisions = [allocation.revision for allocation in job_detail(cluster.state, WEB).allocations]
+    assert revisions == [2, 1, 2 if is_ready else 1]
