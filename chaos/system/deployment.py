@@ -26,6 +26,7 @@ from chaos.system.schema import System
 from chaos.system.waiting import Obstacle, Wait
 from chaos.trace.excerpt.namespaces import hide_in_message
 from chaos.trace.members import job_of
+from chaos.trace.ordinals import ReplicaOrdinals
 from chaos.trace.sentence import pluralise
 from chaos.verdict.stalls import now_s
 from cluster.serialization.encoding import without_defaults
@@ -113,6 +114,8 @@ class Deployment:
         self._had_open_port: set[str] = set()
         self._handed_back: dict[str, object] = {}
         """The jobs whose next attempt the replicas delay, as of the last check of readiness."""
+        self._gaps: dict[str, frozenset[int]] = {}
+        """By job, the indexes that its last scale-down left unused."""
         self.jobs = self._jobs_of(bundle)
         self.submitted = {id: {0: job} for id, job in self.jobs.items()}
         """Each job that may exist, with its specifications by their first version."""
@@ -123,7 +126,11 @@ class Deployment:
     @property
     def allocations(self) -> set[str]:
         """The IDs of the allocations that the jobs ask for."""
-        return {f"{id}.{index}" for id, job in self.jobs.items() for index in range(job.get("replicas", 1))}
+        return {
+            f"{id}.{index}"
+            for id, job in self.jobs.items()
+            for index in ReplicaOrdinals(job.get("replicas", 1), self._gaps.get(id, frozenset())).listed()
+        }
 
     def spec_at(self, job: str, version: int) -> Json:
         """Return the specification of a job at one of its versions."""
@@ -169,12 +176,19 @@ class Deployment:
             response = reply.decode(JobWriteResponse)
             if response.outcome != "unchanged":
                 jobs.append(id)
+                if self._gaps.get(id) or spec.get("replicas", 1) < self.jobs.get(id, spec).get("replicas", 1):
+                    await self._read_gaps(id)
                 self.jobs[id] = self.submitted[id][response.version] = spec
                 self.rollouts.versions[id] = response.version
         reloads_data = any(job.get("config_updates") == "live" for job in self.jobs.values())
         if jobs or kinds.difference(() if reloads_data else _DATA_KINDS):
             return jobs, ""
         return jobs, "changed only data that the running jobs have pinned" if kinds else "changed nothing"
+
+    async def _read_gaps(self, id: str) -> None:
+        """Find out which members a scale-down has kept. The cluster chooses them by their health."""
+        if (job := await self._status.job(id)) is not None:
+            self._gaps[id] = frozenset(job.gaps)
 
     @contextlib.asynccontextmanager
     async def pausing(self, wait: Wait) -> AsyncIterator[None]:

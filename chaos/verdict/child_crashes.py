@@ -12,6 +12,7 @@ from typing import Any, Final
 from chaos.trace.events import Event, Trace
 from chaos.trace.faults import FaultInterval
 from chaos.trace.members import job_of, member_name
+from chaos.trace.ordinals import ReplicaOrdinals
 from chaos.verdict.crash_evidence import CrashEvidence, Gap, Sign
 from scheduler.model.types import ExitReason
 from scheduler.state.apply.clock_steps import HLC_COUNTER_BITS
@@ -40,6 +41,8 @@ class ChildCrashes:
         self._evidence, self._jobs, self._faults = evidence, jobs, faults
         self._since_s, self._until_s = period_s
         self._exits = [event for event in trace.kind("run", "note") if event.has("exit")]
+        self._unused = {event.text("job"): ReplicaOrdinals.of(event).gaps for event in trace.kind("job")}
+        """By job, the indexes that a scale-down left unused."""
         self._unwatched: dict[str, str] = {}
         """Why the kernel did not report on all processes of an allocation."""
         for member in trace.kind("member"):
@@ -102,8 +105,9 @@ class ChildCrashes:
         if gap.subject in self._jobs:
             return gap.subject in map(job_of, self._unwatched)
         # A scale-down always takes the last lines with it. `MemberExits` asks for them if the exit was not clean.
-        replicas = self._jobs[job_of(gap.subject)].get("replicas", 1)
-        return gap.subject in self._unwatched and int(gap.subject.rpartition(".")[2]) < replicas
+        job = job_of(gap.subject)
+        replicas = ReplicaOrdinals(self._jobs[job].get("replicas", 1), self._unused.get(job, frozenset()))
+        return gap.subject in self._unwatched and replicas.includes(int(gap.subject.rpartition(".")[2]))
 
     def _has_own_kernel(self, allocation: str) -> bool:
         return self._jobs[job_of(allocation)].get("runtimeClassName") in ("gvisor", "microvm", "auto")

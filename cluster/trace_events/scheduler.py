@@ -60,6 +60,8 @@ class Job(Applied, frozen=True, tag="job"):
     revises: bool = False
     """The submission changed what the job's attempts run, so it cannot be applied to them in place."""
     replicas: int = 0
+    gaps: list[int] = []
+    """The ordinals below the last replica's that have no allocation, because a scale-down kept better copies."""
     needed: int = 0
     """The allocations that the disruption budget keeps running."""
     together: int = 0

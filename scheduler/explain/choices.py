@@ -30,7 +30,7 @@ def placement_reasons(store: StateStore, job: JobRecord) -> list[PlacementReason
         # An attempt that has ended is still of interest if it is the allocation's last, as in a finished batch job.
         if row == NONE or (ordinal in job.pending and not store.is_live(row)):
             continue
-        if ordinal >= job.replicas and not store.is_live(row):
+        if not job.is_replica(ordinal) and not store.is_live(row):
             continue
         choice = attempts.choices.get(row)
         reasons.append(

@@ -318,9 +318,7 @@ def _ordinal_to_explain(job: JobRecord) -> int | None:
         return ordinal
     for ordinal in job.pending.in_backoff():
         return ordinal
-    if job.is_system:
-        return next(iter(job.ordinal_on.values()), None)
-    return 0 if job.replicas and len(job.newest) else None
+    return int(job.ordinals[0]) if job.desired and len(job.newest) else None
 
 
 def _without_holds(state: ClusterState, view: ClusterView, job: JobRecord, ordinal: int, now_ms: int) -> ClusterView:

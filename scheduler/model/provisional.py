@@ -48,6 +48,10 @@ class Edit(Struct, frozen=True, gc=False, array_like=True):
     """The digest of the request, by which a retry is recognised."""
     tokens: tuple[Annotated[str, Meta(max_length=64)], ...] = ()
     """The IDs of the issued tokens that authorised it, and the provisional edits that it builds on."""
+    ready: Annotated[
+        tuple[Annotated[int, Meta(ge=0, lt=REPLICAS_MAX)], ...], Meta(max_length=AVAILABLE_REPLICAS_MAX)
+    ] = ()
+    """The ordinals of the replicas that were ready after the edit. A merge that shrinks the job keeps them."""
 
 
 class ProvisionalAttempt(Struct, frozen=True, gc=False, array_like=True):

@@ -640,6 +640,13 @@ class ResolvedJob(Struct, frozen=True, gc=False, array_like=True):
         return not (self.update.is_rolling or self.workload.kind == "batch" or self.is_available)
 
     @property
+    def is_interchangeable(self) -> bool:
+        """Whether any copy can stand in for any other, so that it does not matter which ordinals the job has."""
+        if self.workload.kind != "service" or self.gang or self.ordered or self.kubernetes_kind == "StatefulSet":
+            return False
+        return not any(volume.local and volume.local.per_allocation for volume in self.workload.task.volumes)
+
+    @property
     def has_deadline(self) -> bool:
         """Whether the job has a deadline, which needs an estimate."""
         return self.estimate_ms > 0 and self.deadline_after_ms + self.deadline_at_ms > 0

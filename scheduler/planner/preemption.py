@@ -587,7 +587,7 @@ class _VictimSearch:
         for name, count in counts.items():
             job = self._state.store.jobs.by_id[name]
             limit = job.spec.update.unavailable_max
-            allowed = limit - (job.replicas - min(job.live, job.replicas))
+            allowed = limit - (job.desired - min(job.live, job.desired))
             if job.spec.update.is_rolling and allowed < count:
                 budgets.append(Budget(job.namespace, (Requirement(JOB_LABEL, "In", (job.name,)),), allowed))
         return budgets

@@ -257,7 +257,9 @@ class Fork:
             tokens += submissions[-1].tokens if submissions else ()
         time_ms = getattr(entry.command, "time_ms", 0)
         distinct = tuple(dict.fromkeys(filter(None, tokens)))
-        edit = Edit(entry.index, hlc, time_ms, action, job.spec, request_id, digest, distinct)
+        edit = Edit(
+            entry.index, hlc, time_ms, action, job.spec, request_id, digest, distinct, self._ready_replicas(job)
+        )
         edits.append(edit)
         self._charge(job.id, edit)
         return self.event(
@@ -267,11 +269,17 @@ class Fork:
             request_id=request_id,
             edit=entry.index,
             edit_hlc=hlc,
-            replicas=job.replicas,
+            replicas=job.desired,
             version=job.version,
             available=job.spec.is_available,
             tokens=edit.tokens,
         )
+
+    def _ready_replicas(self, job: JobRecord) -> tuple[int, ...]:
+        if not (job.spec.is_available and job.spec.is_interchangeable):
+            return ()
+        attempts, rows = self.state.store.attempts, job.replica_rows.tolist()
+        return tuple(attempts.ordinal[row] for row in rows if row != NONE and attempts.is_ready(row))
 
     def event(self, do: str, **fields: Any) -> Change:
         """Build a `provisional` trace event."""

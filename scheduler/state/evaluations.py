@@ -47,8 +47,8 @@ def split_due(job: JobRecord, attempts: AttemptTable, ordinals: Int64s) -> tuple
     if job.progress.started > job.admitted:
         return ordinals[:0], ordinals
     ordinals = ordinals[ordinals < job.admitted]
-    if job.is_system:
-        ordinals = ordinals[np.array(job.system_slots, dtype=np.int64)[ordinals] != NONE]
+    if job.vacant:
+        ordinals = ordinals[np.isin(ordinals, job.ordinals)]
     now, never = job.newest[ordinals] == NONE, np.zeros(len(ordinals), dtype=bool)
     (tried,) = (~now).nonzero()
     states = attempts.states(job.newest[ordinals[tried]])

@@ -515,7 +515,7 @@ class Holds:
             return False
         if job.number not in self._jobs.by_number:
             return False
-        has_run = bool((job.newest[: job.replicas] != NONE).all())
+        has_run = bool((job.replica_rows != NONE).all())
         if job.spec.priority == holder.spec.priority:
             return has_run or job.number < holder.number
         # Victims come from one node, so preemption cannot clear a whole domain for anti-affinity or spread.

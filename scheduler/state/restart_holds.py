@@ -80,7 +80,7 @@ class RestartHolds(Struct, frozen=True):
     def keep(self, job: JobRecord, row: int) -> bool:
         """Hold the place of an attempt that has just ended, if it is entitled. Return whether the next one fits."""
         ordinal, slot = self.attempts.ordinal[row], self.attempts.node[row]
-        if job.newest_row(ordinal) != row or ordinal >= job.wanted:
+        if job.newest_row(ordinal) != row or job.is_surplus(ordinal):
             return False
         heir = self._heir(job, row)
         self.keep_remainder(job, row, has_heir=heir != NONE)
@@ -148,7 +148,7 @@ class RestartHolds(Struct, frozen=True):
             if row == NONE or self.attempts.is_live(row):
                 continue
             remainder = Counter(self.attempts.usage(row)) & usage_before
-            if hold.ordinal < concurrency(job.spec):
+            if job.is_replica(hold.ordinal) and hold.ordinal < concurrency(job.spec) + len(job.gaps):
                 remainder -= Counter(job.usage)
             else:
                 surplus[hold.ordinal] = None
@@ -175,11 +175,11 @@ class RestartHolds(Struct, frozen=True):
         is_updated = self._is_updated(job, row)
         count = job.admitted if job.spec.batch.parallelism else job.replicas
         is_smaller = is_updated and not Counter(attempts.usage(row)) <= Counter(job.usage)
-        if attempts.ordinal[row] < count and not is_smaller:
+        if attempts.ordinal[row] < count and job.wants(attempts.ordinal[row]) and not is_smaller:
             return False
         if count > UPDATED_MAX:  # reading all of its attempts at each exit would stall the replicas
             return len(job.pending) > 0 and not is_ready.dense(len(self.nodes)).all()
-        kept = job.newest[:count]
+        kept = job.replica_rows[:count]
         return not is_ready.gather(attempts.node.gather(kept[kept != NONE])).all()
 
     def _share(self, job: JobRecord, row: int, amounts: Amounts, now_ms: int) -> None:
@@ -510,7 +510,7 @@ class RestartHolds(Struct, frozen=True):
             return True
         held = Usage()
         for holder, count in self.holds.restarting(job.namespace):
-            held.add(job.namespace, holder.usage, count + holder.replicas if self.holds.shared(holder) else count)
+            held.add(job.namespace, holder.usage, count + holder.desired if self.holds.shared(holder) else count)
             if holder.has_revisions:
                 # A hold may have the size of an earlier revision. Counting the largest of them too errs safely.
                 largest = Counter[str]()

@@ -85,8 +85,8 @@ class SharedPlaces(Struct, frozen=True):
         if job.stopped or job.quarantine or job.gang_failed:
             return False
         is_batch = job.spec.workload.kind == "batch"
-        count = job.admitted if is_batch else job.wanted
-        rows = job.newest[:count]
+        count = job.admitted if is_batch else job.desired + job.rollout.surge
+        rows = job.wanted_rows[:count]
         replaced_below = job.revision_start if job.rollout.is_active else job.current_from
         # An update works from one end of the job to the other, so one of the ends usually decides.
         ends = rows[:1].tolist() + rows[-1:].tolist()

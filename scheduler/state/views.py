@@ -128,7 +128,7 @@ def _not_replaced(store: StateStore, slot: int, now_ms: int) -> Iterator[tuple[J
             bool(later)
             and attempts.state(newest) is AllocationState.FAILED
             and attempts.stop_index[attempts.previous(later[-1])] > 0
-            and ordinal < job.replicas
+            and job.is_replica(ordinal)
             and not job.stopped
         )
         if (ordinal in job.pending or starting or gave_up) and not _has_been_ready(store, job, later, now_ms):
@@ -150,7 +150,7 @@ def _has_been_ready(store: StateStore, job: JobRecord, rows: Sequence[int], now_
 
 def ready_for_ms(store: StateStore, job: JobRecord, now_ms: int) -> int | None:
     """Return how long ago the last of the job's ready allocations became ready, or None if none is ready."""
-    rows = job.newest[: job.wanted]
+    rows = job.wanted_rows
     since_ms = int(store.attempts.ready_since_ms(rows[rows != NONE]).max(initial=0))
     return max(0, now_ms - since_ms) if since_ms else None
 
@@ -202,7 +202,9 @@ class AllocationListing:
         self._attempts = store.attempts
         self._nodes = store.nodes  # its slots are append-only
         self._job = (job.namespace, job.name)
-        kept = np.flatnonzero((job.newest != NONE) | (np.arange(len(job.newest)) < job.wanted))
+        is_listed = job.newest != NONE
+        is_listed[job.ordinals] = True
+        kept = np.flatnonzero(is_listed)
         ordinals: Iterator[int] = map(int, kept[kept >= first])
         if job.is_system:
             ordinals = (ordinal for ordinal in ordinals if job.wants(ordinal) or store.is_live(job.newest_row(ordinal)))
@@ -369,7 +371,7 @@ def counts(store: StateStore, job: JobRecord) -> AllocationCounts:
 
 def _count_ready(store: StateStore, job: JobRecord) -> int:
     if job.wanted <= _FEW:
-        return sum(row != NONE and store.attempts.is_ready(row) for row in job.newest[: job.wanted].tolist())
+        return sum(row != NONE and store.attempts.is_ready(row) for row in job.wanted_rows.tolist())
     return store.budgets.status(job).available
 
 
@@ -491,12 +493,14 @@ def _count_finished(store: StateStore, job: JobRecord) -> tuple[int, int]:
     admitted = min(job.admitted, job.replicas)  # any others have only attempts of an earlier revision or run
     if admitted <= _FEW:
         newest = enumerate(job.newest[:admitted].tolist())
-        ended = [states[row] for ordinal, row in newest if row != NONE and ordinal not in job.pending]
+        tried = ((ordinal, row) for ordinal, row in newest if row != NONE and ordinal not in job.vacant)
+        ended = [states[row] for ordinal, row in tried if ordinal not in job.pending]
         ended = [code for code in ended if code not in LIVE_CODES]
         complete = ended.count(STATE_CODE[AllocationState.COMPLETE])
         return complete, len(ended) - complete
     settled = job.newest[: job.wanted] != NONE
     settled[admitted:] = False
+    settled[list(job.gaps)] = False
     settled[list(job.pending.ready())] = False
     settled[list(job.pending.in_backoff())] = False
     rows = job.newest[: job.wanted][settled]
@@ -591,6 +595,7 @@ def job_head(store: StateStore, job: JobRecord, *, reveal: bool = False) -> JobD
         skipped_run_ms=job.runs.skipped_ms or None,
         skipped_reason=job.runs.skipped_reason,
         disruption_budget=_budget(store, job),
+        gaps=job.gaps,
         rollout=None,
         reason="",
         allocations=[],

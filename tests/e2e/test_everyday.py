@@ -20,6 +20,7 @@ from typing import Any
 import pytest
 
 from testbed.clusters.dev_cluster import COMMAND_S, CliCluster
+from testbed.polling import until
 
 SKERRY = [sys.executable, "-m", "skerry"]
 IDLE = {"command": ["/bin/sleep", "600"], "readinessProbe": {"exec": {"command": ["/bin/true"]}}}
@@ -61,6 +62,16 @@ def test_scale_and_restart(cluster: CliCluster) -> None:
     cluster.json("job", "restart", "daemon", "--wait")
     assert attempts(cluster, "daemon") == [("running", 2)] * 2
     assert "restarted" in cluster.run("job", "history", "daemon").stdout
+
+
+def test_scaling_down_keeps_the_ready_allocation(cluster: CliCluster) -> None:
+    probe = {"exec": {"command": ["/bin/sh", "-c", 'test "${SKERRY_ALLOCATION##*.}" != 0']}, "periodSeconds": 1}
+    submit(cluster, {"name": "uneven", "replicas": 2, **IDLE, "readinessProbe": probe}, "--no-wait")
+    until(lambda: cluster.json("job", "show", "uneven")["counts"]["ready"] == 1)
+    cluster.json("job", "scale", "uneven", "1", "--wait")
+    until(lambda: attempts(cluster, "uneven") == [("running", 1)])
+    assert run(cluster, "exec", "uneven", "--", "printenv", "SKERRY_ALLOCATION").stdout.endswith(b"uneven.1\n")
+    cluster.json("stop", "uneven")
 
 
 def test_restarted_service_keeps_its_quota_from_a_waiting_job(cluster: CliCluster) -> None:

@@ -14,6 +14,7 @@ from chaos.trace.capacity import Allocatable
 from chaos.trace.events import Event, Incarnation, Trace
 from chaos.trace.faults import known_faults
 from chaos.trace.migrations import COMMITTED_PHASES, is_destination
+from chaos.trace.ordinals import ReplicaOrdinals
 from chaos.trace.provisional import fork_events, is_adopted_between, log_position
 from chaos.trace.raft_state import STATE_REPLACED, AppliedRanges, snapshot_installs
 from scheduler.model.networking.catalog import DYNAMIC_PORTS
@@ -456,7 +457,7 @@ class _Bindings:
             case "job":
                 replicas = event.mapping("surge").get("replicas")
                 if isinstance(replicas, int):
-                    self._first_surge[event.text("job")] = replicas
+                    self._first_surge[event.text("job")] = ReplicaOrdinals.of(event, replicas).end
                 if event.get("do") in ("collect", "submit"):
                     self._allow_number_reuse(event.text("job"), first_ordinal=0)
             case "roll" if event.number("surge") > 0 and event.text("job") in self._first_surge:

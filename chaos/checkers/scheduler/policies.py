@@ -17,6 +17,7 @@ from chaos.trace.attempts import all_attempts
 from chaos.trace.events import Event, Trace
 from chaos.trace.faults import known_faults
 from chaos.trace.migrations import COMMITTED_PHASES, is_destination
+from chaos.trace.ordinals import ReplicaOrdinals
 from chaos.trace.provisional import log_position
 from scheduler.model.provisional import is_provisional
 
@@ -81,7 +82,7 @@ class RunningAllocations:
         self._stopped: dict[str, int] = {}
         """The last epoch of each allocation that was stopped or exited. Its "running" report may arrive later."""
         self._adopted: dict[tuple[str, int], int] = {}
-        self._replicas: dict[str, int] = {}
+        self._replicas: dict[str, ReplicaOrdinals] = {}
         self._surge: dict[str, int] = {}
 
     def apply(self, event: Event) -> list[str]:
@@ -195,13 +196,16 @@ class RunningAllocations:
         else:
             self.needed.pop(job, None)
         if event.has("replicas"):
-            self._scaled(job, event.number("replicas"))
+            self._scaled(job, ReplicaOrdinals.of(event))
 
-    def _scaled(self, job: str, replicas: int) -> None:
+    def _scaled(self, job: str, replicas: ReplicaOrdinals) -> None:
         """Stop the allocations that a scale-down removes. A later surge may use their ordinals again."""
-        before, surge = self._replicas.get(job, 0), self._surge.get(job, 0)
+        before, surge = self._replicas.get(job, ReplicaOrdinals()), self._surge.get(job, 0)
         self._replicas[job] = replicas
-        self._stop([f"{job}.{ordinal}" for ordinal in range(replicas + surge, before + surge)])
+        if replicas != before:
+            self._stop(
+                [f"{job}.{ordinal}" for ordinal in before.listed(surge) if not replicas.includes(ordinal, surge)]
+            )
 
     def _ended(self, event: Event) -> None:
         allocation = event.text("allocation")
@@ -297,6 +301,7 @@ class _Rollout:
             # Scaling makes no new revision, so the rollout's earlier allocations still need their `ready_ms`.
             self.revision_index = previous.revision_index
         self._settings: dict[str, Any] = submitted.mapping("rolls")
+        self._ordinals = ReplicaOrdinals.of(submitted, self._settings["replicas"])
         self._replaced: dict[str, None] = {}
         self._promoted = False
 
@@ -316,8 +321,10 @@ class _Rollout:
         job, replaced, moved = event.text("job"), event.sequence("replaced"), event.sequence("moved")
         canary, replicas = self._settings["canary"], self._settings["replicas"]
 
-        # Neither a move to another node nor a surge allocation, whose ordinal is `replicas` or more, is a canary.
-        updated = [f"{job}.{ordinal}" for ordinal in replaced if ordinal not in moved and ordinal in range(replicas)]
+        # Neither a move to another node nor a surge allocation is a canary.
+        updated = [
+            f"{job}.{ordinal}" for ordinal in replaced if ordinal not in moved and self._ordinals.includes(ordinal)
+        ]
         self._replaced |= dict.fromkeys(updated)
         if canary and not self._promoted and len(self._replaced) > canary:
             return f"{len(self._replaced)} of {job} were replaced for {canary} canaries before promotion"
@@ -345,7 +352,7 @@ class _Rollout:
 
     def _is_ready(self, name: str, epoch: int, now_s: float, began: StartTimes, margin_s: float) -> bool:
         """Return whether the allocation is ready: always for an old revision, else after `ready_ms` + `margin_s`."""
-        if int(name.rpartition(".")[2]) >= self._settings["replicas"] + self._settings["surge_max"]:
+        if not self._ordinals.includes(int(name.rpartition(".")[2]), self._settings["surge_max"]):
             return False
         if epoch < self.revision_index or not self._settings["ready_ms"]:
             return True
@@ -386,8 +393,9 @@ def surge_limits(trace: Trace) -> Finding:
             verdict.checked += 1
             submission, seen = submitted[job], f"(as applied by {incarnation[0]})"
             limits = submission.mapping("surge")
-            allowed = [f"{job}.{ordinal}" for ordinal in range(limits["replicas"] + limits["surge_max"])]
-            # A higher ordinal from before the submission was removed by a scale-down, and has just not exited yet.
+            ordinals = ReplicaOrdinals.of(submission, limits["replicas"]).listed(limits["surge_max"])
+            allowed = [f"{job}.{ordinal}" for ordinal in ordinals]
+            # Any other ordinal from before the submission was removed by a scale-down, and has just not exited yet.
             count = sum(
                 log_position(trace, name, epoch) > submission.number("index") or name in allowed
                 for name, epoch in live.get(job, {}).items()

@@ -38,6 +38,7 @@ from scheduler.model.features.autoscaling import (
     Point,
 )
 from scheduler.model.features.traffic import TrafficReport
+from scheduler.state.apply.jobs.shrinking import shrinks_by_health
 from scheduler.state.catalog.parts import STEP_ENTRIES
 from scheduler.state.tables.jobs import JobRecord
 from scheduler.usage.feed import OfJobs, Page
@@ -132,7 +133,7 @@ class Autoscaler(Controller):
         self._measurements.add_report(self._now_s(), report.gateway, report.interval_ms / 1000, kept)
         in_use = (services[traffic.service] for traffic in kept if traffic.queued or traffic.requests)
         called = (jobs.get(name) for service in in_use for name in service.jobs)
-        if any(job is not None and not job.replicas and job.number in self._table.autoscaled for job in called):
+        if any(job is not None and not job.desired and job.number in self._table.autoscaled for job in called):
             self._woken.set()
 
     def _status(self, job: JobRecord) -> AutoscalingStatus:
@@ -226,7 +227,7 @@ class Autoscaler(Controller):
                 if number in self._table.autoscaled:
                     with jobs.guard(job := jobs.by_number[number], "autoscaling"):
                         if (command := self._evaluate(job, services.get(job.id, ()))) is not None:
-                            commits.append((self._tracked[number], job.replicas, command))
+                            commits.append((self._tracked[number], job.desired, command))
             await asyncio.gather(asyncio.sleep(0), *(self._commit(*commit) for commit in commits))
 
     def _services_by_job(self) -> dict[str, list[str]]:
@@ -255,16 +256,16 @@ class Autoscaler(Controller):
         tracked = self._track(job, policy, now_s)
 
         # One attempt per allocation: a migration or a lost node may leave a second copy running, which is no demand.
-        rows = [job.newest_row(ordinal) for ordinal in range(job.wanted)]
+        rows = job.wanted_rows.tolist()
         live = {
             (job.allocation(ordinal), store.attempts.epoch[row]): row
-            for ordinal, row in enumerate(rows)
+            for ordinal, row in zip(job.ordinals.tolist(), rows, strict=True)
             if store.is_live(row)
         }
         ready = [attempt for attempt, row in live.items() if store.attempts.is_ready(row)]
         unready = [allocation for (allocation, _), row in live.items() if not store.attempts.is_ready(row)]
         traffic = self._measurements.traffic({service: self._share(job, service) for service in services})
-        demand = self._measurements.demand(ready, unready, job.replicas, tracked.cores_per_replica)
+        demand = self._measurements.demand(ready, unready, job.desired, tracked.cores_per_replica)
         # `demand` subtracts at most this much idle CPU for each surge allocation. The bound is frozen during a surge,
         # so that it never comes from the readings that it corrects.
         if ready and not demand.missing and not job.rollout.surge:
@@ -276,9 +277,11 @@ class Autoscaler(Controller):
             predictor.observe(now_ms, load)
 
         is_ready = [store.is_live(row) and store.attempts.is_ready(row) for row in rows]
+        if shrinks_by_health(store, job):  # a scale-down takes the last of this list, and a scale-out adds to its end
+            is_ready.sort(reverse=True)
         recommended = tracked.recommender.recommend(
             now_s,
-            job.replicas,
+            job.desired,
             tracked.metrics,
             forecast=predictor.expected(now_ms) if predictor else None,
             in_use=traffic.in_use,
@@ -290,20 +293,20 @@ class Autoscaler(Controller):
         retry_at_s, rejected_count, message = tracked.rejected
         if recommended.replicas == rejected_count and now_s < retry_at_s:
             reason = f"{recommended.reason}; {rejected_count} replicas were rejected: {message}"
-            recommended = Recommendation(job.replicas, reason)
+            recommended = Recommendation(job.desired, reason)
         tracked.reason = recommended.reason
         if now_s >= tracked.point_s + POINT_INTERVAL_S:
             tracked.point_s = now_s
             forecast = predictor.forecast.at(now_ms) if predictor and predictor.forecast else None
-            tracked.series.append(Point(now_ms, job.replicas, len(ready), load, forecast, *self._shown(traffic)))
+            tracked.series.append(Point(now_ms, job.desired, len(ready), load, forecast, *self._shown(traffic)))
 
-        if recommended.replicas == job.replicas:
+        if recommended.replicas == job.desired:
             return None
         self._trace.emit(
             "autoscale-input",
             job=job.id,
             based_on=job.submitted_index,
-            before=job.replicas,
+            before=job.desired,
             after=recommended.replicas,
             metrics=[metric.name for metric in policy.metrics],
             gateways=self._measurements.gateways,
@@ -350,12 +353,12 @@ class Autoscaler(Controller):
     def _feasible(self, job: JobRecord, recommended: Recommendation, ready: list[bool]) -> Recommendation:
         """Keep a scale-out within the quota, and a scale-down from stopping ready allocations that are needed."""
         count = recommended.replicas
-        if count > job.replicas:
+        if count > job.desired:
             left = self._state.store.namespaces.quota_left(job.namespace, job.usage)
-            if left is not None and (most := max(job.replicas, job.live - job.rollout.surge + left)) < count:
+            if left is not None and (most := max(job.desired, job.live - job.rollout.surge + left)) < count:
                 return Recommendation(most, f"{recommended.reason}; limited to {most} by the quota of {job.namespace}")
-        elif count < job.replicas:  # the highest indexes stop first, whether they are ready or not
-            ready_below = list(accumulate(ready[: job.replicas], initial=0))
+        elif count < job.desired:  # unless it shrinks by health, the highest indexes stop first, even if ready
+            ready_below = list(accumulate(ready[: job.desired], initial=0))
             if (least := ready_below.index(min(count, ready_below[-1]))) > count:
                 return Recommendation(
                     least, f"{recommended.reason}; keeping {least}, because lower indexes are not ready"

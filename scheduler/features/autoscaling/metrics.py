@@ -27,7 +27,7 @@ def autoscaler_metrics(autoscaler: Autoscaler) -> Iterator[Metric]:
     jobs = [((job.namespace, job.name), job, metrics, forecast) for job, metrics, forecast in listed]
     description = f"Autoscaled jobs that have no series, because only the {AUTOSCALED_JOBS_MAX} oldest do"
     yield family("autoscaler_metrics_truncated", description, [((), sum(1 for _ in evaluated))])
-    replicas = [(key, job.replicas) for key, job, _, _ in jobs]
+    replicas = [(key, job.desired) for key, job, _, _ in jobs]
     yield family("autoscaler_replicas", "Replicas of an autoscaled job", replicas, labels=labels)
     bounds = [(key, job.spec.autoscaling.max_replicas) for key, job, _, _ in jobs if job.spec.autoscaling]
     yield family("autoscaler_max_replicas", "Upper bound of an autoscaled job", bounds, labels=labels)

@@ -19,14 +19,14 @@ def autoscale(store: StateStore, index: int, command: AutoscaleJob) -> JobResult
     """Apply a scaling decision and record it. A decision based on an earlier state of the job changes nothing."""
     job, table = store.jobs.get(command.job), store.feature(ScalingTable)
     policy = job.spec.autoscaling if job is not None and job.number in table.autoscaled else None
-    if job is None or policy is None or is_outdated(job, command) or policy.bounded(command.replicas) == job.replicas:
+    if job is None or policy is None or is_outdated(job, command) or policy.bounded(command.replicas) == job.desired:
         return JobResult(index=index, job=command.job, outcome="unchanged")
-    before, spec = job.replicas, scaled(job.spec, policy.bounded(command.replicas))
+    before, spec = job.desired, scaled(job.spec, policy.bounded(command.replicas))
     submission = SubmitJob(spec, f"autoscale@{index}", -1, command.time_ms)
     result = put(store, job, index, submission, b"", outcome="scaled")
     if result.code:
         return result
-    decision = Decision(command.time_ms, job.version, before, job.replicas, command.reason)
+    decision = Decision(command.time_ms, job.version, before, job.desired, command.reason)
     table.decisions[job.number] = (*table.decisions.get(job.number, ()), decision)[-DECISIONS_KEPT:]
     change: Change = (
         "autoscale",
@@ -35,7 +35,7 @@ def autoscale(store: StateStore, index: int, command: AutoscaleJob) -> JobResult
             "job": job.id,
             "version": job.version,
             "before": before,
-            "after": job.replicas,
+            "after": job.desired,
             "based_on": command.submitted_index,
             "why": command.reason,
         },

@@ -623,7 +623,7 @@ def _helpful(nodes: _Pool, source: int, job: JobRecord, candidates: list[_Runnin
 
     def disruption(other: JobRecord) -> tuple[int, ...]:
         spec = other.spec
-        return spec.priority, other.replicas == 1, spec.gpu_thousandths, spec.cpu_millicores, spec.memory_bytes
+        return spec.priority, other.desired == 1, spec.gpu_thousandths, spec.cpu_millicores, spec.memory_bytes
 
     ranked.sort(key=lambda pair: (pair[0], disruption(pair[1].job)))
     return (attempt for after, attempt in ranked if after < now)

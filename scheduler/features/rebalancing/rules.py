@@ -177,7 +177,7 @@ def check_source(store: StateStore, row: int, time_ms: int) -> Rejection | None:
 
 def check_budget(store: StateStore, job: JobRecord, row: int) -> Rejection | None:
     """Check that the job is fully available, and that its budget allows a restart unless the new copy starts first."""
-    if store.budgets.status(job).available < job.replicas:
+    if store.budgets.status(job).available < job.desired:
         return "job-not-ready", f"not all of {job.id} is ready"
     if job.spec.workload.on_disconnect != "replace" and (violation := store.budgets.violation([row])):
         return "budget-used-up", f"it would violate {violation}"

@@ -274,6 +274,8 @@ class JobDetail(Task, frozen=True, kw_only=True, tag_field="v", tag=1):
     """The due time of the last run that was skipped because of active runs."""
     skipped_reason: str = ""
     disruption_budget: DisruptionStatus | None = field(default=None, name="disruptionBudget")
+    gaps: tuple[int, ...] = ()
+    """The indexes that a scale-down left unused, because it kept better copies with higher ones."""
 
     rollout: RolloutStatus | None
     """The progress of the job's latest rollout. It is None after an internal error, which `reason` describes."""

@@ -44,7 +44,7 @@ class Budgets:
 
     def status(self, job: JobRecord) -> BudgetStatus:
         """Return the job's current budget status."""
-        rows = job.newest[: job.wanted]
+        rows = job.wanted_rows
         rows = rows[rows != NONE]
         return BudgetStatus(int(np.count_nonzero(self._attempts.ready_since_ms(rows))), job.spec.available_min)
 

@@ -244,6 +244,7 @@ class JobRow(Struct, frozen=True, gc=False, array_like=True):
     gang_status: GangStatus = NO_GANG_STATUS
     system_slots: tuple[int, ...] = ()
     progress: Progress = NO_PROGRESS
+    gaps: tuple[int, ...] = ()
 
     def as_version(self, job: str) -> JobVersion:
         """Return the part of the row that reads at a timestamp see."""
@@ -265,6 +266,7 @@ def _share_values(row: JobRow) -> JobRow:
 
 _NOTHING: Final = Capacity(0, 0, 0)
 NO_REVISIONS: Final = np.empty(0, dtype=np.int64)
+_NO_VACANCIES: Final[frozenset[int]] = frozenset()
 
 
 class JobRecord(Struct, eq=False, gc=False):
@@ -290,6 +292,8 @@ class JobRecord(Struct, eq=False, gc=False):
     progress: Progress = NO_PROGRESS
     system_slots: tuple[int, ...] = ()
     """For a system job, the node slot of each ordinal, or -1 if the ordinal is vacant."""
+    gaps: tuple[int, ...] = ()
+    """For a service, the ordinals that a scale-down left vacant below its last replica, ascending. See `shrinking`."""
     stopped: bool = False
     quarantine: str = ""
     """Why scheduling of the job is suspended; empty if it is not."""
@@ -309,7 +313,11 @@ class JobRecord(Struct, eq=False, gc=False):
     namespace: str = ""
     name: str = ""
     replicas: int = 0
-    """The number of ordinals before the surge allocations. A system job's ordinals may be vacant: see `desired`."""
+    """The number of ordinals before the surge allocations, including the `vacant` ones. See `desired` for a count."""
+    vacant: frozenset[int] = _NO_VACANCIES
+    """The ordinals below `replicas` that have no allocation: the `gaps`, or those of a system job without a node."""
+    occupied: Int64s | None = None
+    """The other ordinals below `replicas`, ascending. None if none is vacant."""
     is_system: bool = False
     ordinal_on: dict[int, int] = {}
     """For a system job, the ordinal by node slot."""
@@ -361,17 +369,28 @@ class JobRecord(Struct, eq=False, gc=False):
         self.group = WorkloadGroup(self.namespace, labels, self.per_node, spec.rules.pod_affinity)
 
     def put(self, spec: ResolvedJob) -> None:
-        """Replace the specification."""
+        """Replace the specification. Also call this after changing `system_slots`, `gaps` or the surge."""
         if spec is not self.spec:  # a new job already has it
             self.spec = spec
             self._derive()
-        if self.is_system:
-            self.replicas = len(self.system_slots)
-            self.ordinal_on = {slot: ordinal for ordinal, slot in enumerate(self.system_slots) if slot != _NONE}
+        if self.is_system or self.gaps or self.vacant:
+            self._derive_vacancies()
         missing = self.wanted - len(self.newest)
         if missing > 0:
             more = np.full(missing, _NONE, dtype=np.int64)
             self.newest = np.concatenate([self.newest, more]) if len(self.newest) else more
+
+    def _derive_vacancies(self) -> None:
+        if not self.spec.is_interchangeable:
+            self.gaps = ()
+        if self.is_system:
+            self.replicas = len(self.system_slots)
+            self.ordinal_on = {slot: ordinal for ordinal, slot in enumerate(self.system_slots) if slot != _NONE}
+            vacant = tuple(ordinal for ordinal, slot in enumerate(self.system_slots) if slot == _NONE)
+        else:
+            self.replicas, vacant = self.spec.replicas + len(self.gaps), self.gaps
+        self.vacant = frozenset(vacant) or _NO_VACANCIES
+        self.occupied = np.delete(np.arange(self.replicas), vacant) if vacant else None
 
     def trim(self) -> None:
         """Shorten `newest` after a scale-down. Otherwise every idle job could keep the array of its largest size."""
@@ -413,14 +432,21 @@ class JobRecord(Struct, eq=False, gc=False):
         return self.version if self.source is None else self.revision_start
 
     @property
-    def ordinals(self) -> Int64s:
-        """The ordinals of the desired allocations: the replicas, followed by the surge allocations."""
-        return np.array(list(self.ordinal_on.values()), dtype=np.int64) if self.is_system else np.arange(self.wanted)
+    def wanted(self) -> int:
+        """The end of the range of ordinals: the replicas and the vacant ones, followed by the surge allocations."""
+        return self.replicas + self.rollout.surge
 
     @property
-    def wanted(self) -> int:
-        """The number of desired allocations: the replicas, followed by the surge allocations."""
-        return self.replicas + self.rollout.surge
+    def ordinals(self) -> Int64s:
+        """The ordinals that the job `wants`, ascending: first the replicas, and then the surge allocations."""
+        if self.occupied is None:
+            return np.arange(self.wanted)
+        return np.concatenate([self.occupied, np.arange(self.replicas, self.wanted)])
+
+    @property
+    def wanted_rows(self) -> Int64s:
+        """The row of the newest attempt, or -1, for each of the `ordinals`."""
+        return self.newest[: self.wanted] if self.occupied is None else self.newest[self.ordinals]
 
     @property
     def admitted(self) -> int:
@@ -451,16 +477,24 @@ class JobRecord(Struct, eq=False, gc=False):
     @property
     def desired(self) -> int:
         """The number of replicas, or for a system job the number of its nodes."""
-        return len(self.ordinal_on) if self.is_system else self.replicas
+        return self.replicas - len(self.vacant)
 
     @property
     def replica_rows(self) -> Int64s:
         """The row of the newest attempt, or -1, for each of the `desired` allocations."""
-        return self.newest[list(self.ordinal_on.values())] if self.is_system else self.newest[: self.replicas]
+        return self.newest[: self.replicas] if self.occupied is None else self.newest[self.occupied]
 
     def wants(self, ordinal: int) -> bool:
         """Return whether an allocation is desired, rather than surplus or vacant."""
-        return ordinal < self.wanted and not (self.is_system and self.system_slots[ordinal] == _NONE)
+        return ordinal < self.wanted and ordinal not in self.vacant
+
+    def is_replica(self, ordinal: int) -> bool:
+        """Return whether an allocation is desired, and is not a surge allocation."""
+        return ordinal < self.replicas and ordinal not in self.vacant
+
+    def is_surplus(self, ordinal: int) -> bool:
+        """Return whether an allocation is forgotten once its attempts end. A system job's vacant ones are not."""
+        return ordinal >= self.wanted or (ordinal in self.vacant and not self.is_system)
 
     @property
     def needs_address(self) -> bool:
@@ -704,6 +738,7 @@ class JobTable:
             record.gang_status,
             record.system_slots,
             record.progress,
+            record.gaps,
         )
         self._update_indexes(record)
         if record.spec.workload.kind == "batch" or (record.spec.recreates and record.live):
@@ -731,6 +766,7 @@ class JobTable:
         charge = job_charge(record.spec, record.spec_bytes, revisions, is_active=is_active)
         charge.update(record.feature_charge)
         charge["request-ids"] = len(record.requests)
+        charge["replicas"] += len(record.gaps)  # a gap takes as much memory as a pending allocation
         self._set_charge(record, charge)
 
     def _set_charge(self, record: JobRecord, charge: Amounts) -> None:
@@ -900,7 +936,8 @@ class JobTable:
         if row.rollout.revisions:
             revisions, counts = zip(*row.rollout.revisions, strict=True)
             record.revisions = np.repeat(np.array(revisions, dtype=np.int64), counts)
-        if record.is_system:
+        record.gaps = row.gaps
+        if record.is_system or record.gaps:
             record.put(row.spec)
         self.by_id[record.id] = self.by_number[number] = record
         self._update_indexes(record)

@@ -402,7 +402,10 @@ def update_job(target: Target, file: Path, request_id: str | None, wait: bool, w
 def scale_job(target: Target, name: str, replicas: int, request_id: str | None, wait: bool, wait_s: float) -> int:
     """Change the number of replicas, without restarting any.
 
-    Scaling down stops the allocations with the highest indexes. Submitting the job file again restores its number.
+    A service that is scaled down keeps its healthiest allocations, which may leave gaps in their indexes. StatefulSets,
+    gangs, ordered jobs, batch jobs and jobs with a volume for each allocation lose their highest indexes instead.
+
+    Submitting the job file again restores its number.
     An autoscaled job can be scaled only within its bounds, and the autoscaler continues from the new number.
 
     \b

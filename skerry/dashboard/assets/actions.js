@@ -98,7 +98,7 @@ const unlessStopped = (job) => isStopped(job) && 'This job is stopped. Submit it
 export function scaleButton(state, job) {
   const bounds = job.autoscaling;
   const help = () =>
-    `It has ${plural(job.replicas, 'replica')}. Scaling down stops the allocations with the highest indexes.` +
+    `It has ${plural(job.replicas, 'replica')}. Scaling down keeps the healthiest, unless their indexes matter.` +
     (bounds ? ' The autoscaler continues from the new number.' : '');
   const open = () =>
     writeDialog(state, {

@@ -266,7 +266,7 @@ export function workloadTopology(network, selected, select) {
   const spansNamespaces = new Set(ids.map((id) => id.split('/')[0])).size > 1;
   const members = allocations.map(({ id, state, node }) => {
     const job = id.slice(0, id.lastIndexOf('.'));
-    const name = ids.some((other) => other.startsWith(`${job}.`) && other !== `${job}.0`) ? id : job;
+    const name = ids.some((other) => other.startsWith(`${job}.`) && other !== id) ? id : job;
     const onLinks = linksEffect(network, id, ids);
     // Other jobs may still reach it.
     const effect = EFFECTS[down[id]] ?? (onLinks === EFFECTS.isolated ? EFFECTS.noPeers : onLinks);

@@ -115,6 +115,20 @@ def test_partitioned_node_prevents_scale_down(service: Service) -> None:
     service.reaches(1, within_s=30)
 
 
+def test_unready_low_index_does_not_prevent_a_scale_down(service: Service) -> None:
+    apart = {"topologyKey": "skerry/node", "labelSelector": {"matchLabels": {"skerry/job": "web"}}}
+    service.fields["affinity"] = {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [apart]}}
+    service.gateways = {"edge": lambda: 20}
+    service.submit(REQUESTS, replicas=2)
+    service.reaches(2, within_s=10)
+    service.cluster.isolate(service.cluster.call("GET", "/v1/jobs/default/web")["allocations"][0]["node"])
+    service.world.run_for(30)
+    service.gateways = {"edge": lambda: 5}
+    service.world.run_for(10)
+    shown = service.cluster.call("GET", "/v1/jobs/default/web")
+    assert (shown["replicas"], shown["counts"]["ready"]) == (1, 1)
+
+
 def test_job_that_becomes_autoscaled_sees_the_traffic_that_was_reported_before(service: Service) -> None:
     service.gateways = {"edge": lambda: 40}
     service.cluster.submit("other", *sim_run("forever", 0, "quiet"), autoscaling={"maxReplicas": 1})

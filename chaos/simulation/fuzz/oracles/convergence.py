@@ -264,9 +264,7 @@ def check_drains(state: FSM) -> str:
         for row in sorted(store.nodes.rows[slot]) if entry.state is NodeState.DRAINING and not entry.lost_index else ():
             record = store.job_of(row)
             busy = record.rollout.is_active or len(record.pending) > 0 or record.admitted < record.replicas
-            states = [
-                store.attempts.state(newest) for newest in record.newest[: record.replicas].tolist() if newest >= 0
-            ]
+            states = [store.attempts.state(newest) for newest in record.replica_rows.tolist() if newest >= 0]
             active = states.count(AllocationState.RUNNING) + states.count(AllocationState.PLACED)
             if record.spec.workload.kind == "service" and not busy and record.spec.available_min < active:
                 return f"{store.allocation_of(row)} is still on {node}, which is drained"
@@ -282,7 +280,7 @@ def check_rollouts_end(state: FSM) -> str:
     for record in store.jobs:
         if not record.rollout.is_active or dict(record.spec.rules.labels) != LABELS:
             continue
-        rows = [row for row in record.newest[: record.wanted].tolist() if row != NONE]
+        rows = [row for row in record.wanted_rows.tolist() if row != NONE]
         is_down = record.admitted < record.replicas or any(
             store.attempts.effective_state(row) is not AllocationState.RUNNING or _has_lost_container(state, row)
             for row in rows
@@ -345,7 +343,7 @@ def _is_wanted(state: FSM, row: int) -> bool:
     """Return whether an attempt is the newest of an allocation that should run, and that may run on another node."""
     record, ordinal = state.store.job_of(row), state.store.attempts.ordinal[row]
     is_movable = not (record.stopped or record.is_system or record.gang_failed)
-    return is_movable and ordinal < min(record.replicas, record.admitted) and record.newest_row(ordinal) == row
+    return is_movable and record.is_replica(ordinal) and ordinal < record.admitted and record.newest_row(ordinal) == row
 
 
 def check_locks(state: FSM) -> str:
@@ -430,7 +428,7 @@ def check_job_specs(state: FSM, processes: Mapping[str, Mapping[AttemptKey, Work
     for name, wanted in files.items():
         record = state.store.jobs.get(qualified_name(name))
         if record is not None and record.spec.replicas != wanted.get("replicas", 0):
-            return f"{record.id} has {record.replicas} allocations, but its job file specifies {wanted['replicas']}"
+            return f"{record.id} has {record.desired} allocations, but its job file specifies {wanted['replicas']}"
     for node, running in sorted(processes.items()):
         for key, program in sorted(running.items()):
             record, file = state.store.jobs.get(_job_of(key)), _file_of(key, files)
@@ -459,7 +457,8 @@ def _is_surplus(allocation: str, record: JobRecord | None, file: Mapping[str, An
     surge = record.rollout.surge if record is not None and (len(record.pending) or is_never_ready) else 0
     ordinal = int(allocation.rpartition(".")[2])
     replicas: float = file.get("replicas", inf)
-    return ordinal >= replicas + surge
+    gaps = () if record is None else record.gaps
+    return ordinal in gaps or ordinal >= replicas + len(gaps) + surge
 
 
 def _may_run_older_revision(state: FSM, record: JobRecord, file: Mapping[str, Any]) -> bool:

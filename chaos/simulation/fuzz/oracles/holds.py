@@ -112,7 +112,9 @@ class HoldModel:
 
     def _is_short(self, job: JobRecord) -> bool:
         """Return whether a job has yet to place an allocation of its current revision."""
-        return not job.stopped and (job.rollout.is_active or len(job.pending) > 0 or job.live != job.wanted)
+        return not job.stopped and (
+            job.rollout.is_active or len(job.pending) > 0 or job.live != job.wanted - len(job.gaps)
+        )
 
     def _shared_against(self, job: JobRecord) -> list[tuple[JobRecord, Hold]]:
         """Return the holds that belong to other jobs as a whole, and that the job must leave alone."""

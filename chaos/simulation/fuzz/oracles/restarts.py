@@ -67,7 +67,7 @@ def check_restarts(state: FSM, *, check_backoff: bool = True) -> str:
         if record.stopped or record.awaits_first_run or record.gang_failed:
             continue
         for ordinal in range(min(record.replicas, record.admitted)):  # `oracles.progress` checks the others
-            if record.is_system and not record.wants(ordinal):  # its node is gone; another check covers the rest
+            if not record.wants(ordinal):  # a gap, or a system job's node is gone; other checks cover the rest
                 continue
             history, complete = _history(state, record, ordinal)
             if history and (

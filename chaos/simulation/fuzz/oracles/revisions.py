@@ -26,6 +26,7 @@ from chaos.simulation.images import DIGEST_VARIABLE
 from chaos.simulation.os.kernel import Workload
 from chaos.trace.events import Event, Trace
 from chaos.trace.faults import fault_intervals
+from chaos.trace.ordinals import ReplicaOrdinals
 
 CHECKER: Final = "revisions"
 
@@ -248,7 +249,7 @@ def _check_replaced_once(changes: Iterable[Event]) -> Iterator[str]:
     """Check that a request takes effect once, and that the rollout of a restart replaces no allocation twice."""
     requests: dict[str, int] = {}
     replaced: list[int] | None = None
-    replicas = 0
+    first_surge = 0
     for event in changes:
         index, job = event.number("index"), event.text("job")
         if event.k == "job":
@@ -257,12 +258,13 @@ def _check_replaced_once(changes: Iterable[Event]) -> Iterator[str]:
                 requests.clear()
             elif request and requests.setdefault(request, index) != index:
                 yield f"{request} changed {job} at index {requests[request]} and again at {index}"
-            replaced, replicas = [] if event.get("outcome") == "restarted" else None, event.number("replicas")
+            replaced = [] if event.get("outcome") == "restarted" else None
+            first_surge = ReplicaOrdinals.of(event).end
         elif event.has("back_to"):
             replaced = None
         elif replaced is not None:
             for ordinal in event.sequence("replaced"):
-                if ordinal in event.sequence("moved") or ordinal >= replicas:  # drained, or a surge allocation
+                if ordinal in event.sequence("moved") or ordinal >= first_surge:  # drained, or a surge allocation
                     continue
                 if ordinal in replaced:
                     yield f"one restart replaced {job}.{ordinal} again at index {index}"

@@ -15,6 +15,7 @@ from chaos.simulation.fuzz.workloads.generator import Call
 from chaos.trace.capacity import Allocatable
 from chaos.trace.events import Event
 from chaos.trace.migrations import stopped_epochs
+from chaos.trace.ordinals import ReplicaOrdinals
 
 CPU: Final = "cpu_millicores"
 _COMMITTED: Final = frozenset(
@@ -98,7 +99,7 @@ class Job:
     def wants(self, allocation: str) -> bool:
         """Return whether an allocation is one of the job's replicas."""
         ordinal = int(allocation.rpartition(".")[2])
-        return not self.is_stopped and (self.is_system or ordinal < self.submission.number("replicas"))
+        return not self.is_stopped and (self.is_system or ReplicaOrdinals.of(self.submission).includes(ordinal))
 
 
 @dataclass(eq=False)

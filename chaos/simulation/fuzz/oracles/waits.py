@@ -11,6 +11,7 @@ from typing import Final
 from chaos.simulation.fuzz.oracles.timeline import CPU, Attempt, Cause, ClusterModel, File, Job, changed_fields
 from chaos.simulation.profile import Profile
 from chaos.trace.events import Event
+from chaos.trace.ordinals import ReplicaOrdinals
 
 REPLACEMENT_S: Final = 1.0
 """A replacement that has lost its place, but gets another this soon, has not waited."""
@@ -329,7 +330,7 @@ def _pending_count(name: str, job: Job) -> int:
         return 0
     newest = {attempt.allocation: attempt.release for attempt in job.attempts}
     count = 0
-    for ordinal in range(job.submission.number("replicas")):
+    for ordinal in ReplicaOrdinals.of(job.submission).listed():
         allocation = f"{name}.{ordinal}"
         release = newest.get(allocation)
         # An attempt that ended by itself is complete, or is followed by a backoff.

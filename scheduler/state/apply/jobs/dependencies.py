@@ -118,7 +118,7 @@ def _is_complete(store: StateStore, job: JobRecord | None) -> bool:
         return False
     if outcome := job.progress.outcome:
         return outcome.is_success and not views.counts(store, job).stopping
-    return views.counts(store, job).complete == job.replicas
+    return views.counts(store, job).complete == job.desired
 
 
 def _has_started(store: StateStore, job: JobRecord | None) -> bool:

@@ -47,7 +47,7 @@ from scheduler.model.types import (
     run_names,
 )
 from scheduler.state.apply import services
-from scheduler.state.apply.jobs import admission, deployment, gc, history, isolation, pinning, rollback
+from scheduler.state.apply.jobs import admission, deployment, gc, history, isolation, pinning, rollback, shrinking
 from scheduler.state.apply.jobs.dependencies import check_cycle
 from scheduler.state.apply.nodes.status_reports import stop_unknown
 from scheduler.state.blame import WorkingOn
@@ -83,9 +83,9 @@ def submitted_spec(store: StateStore, job: JobRecord | None, spec: ResolvedJob) 
     if job is None or job.stopped or job.spec.workload.kind != "service":
         return spec
     if spec.autoscaling is not None:
-        return scaled(spec, spec.autoscaling.bounded(job.replicas))
+        return scaled(spec, spec.autoscaling.bounded(job.desired))
     # As with `kubectl apply`, removing `replicas` from a manifest resets the count once.
-    return scaled(spec, job.replicas) if spec.keep_replicas and job.spec.keep_replicas else spec
+    return scaled(spec, job.desired) if spec.keep_replicas and job.spec.keep_replicas else spec
 
 
 def check_replaces(job: JobRecord | None, name: str, command: SubmitJob, index: int) -> JobResult | None:
@@ -164,9 +164,19 @@ def check_kind(store: StateStore, job: JobRecord | None, spec: ResolvedJob, inde
 
 
 def put(
-    store: StateStore, job: JobRecord | None, index: int, command: SubmitJob, digest: bytes, outcome: str = "replaced"
+    store: StateStore,
+    job: JobRecord | None,
+    index: int,
+    command: SubmitJob,
+    digest: bytes,
+    outcome: str = "replaced",
+    *,
+    ready_in_fork: Sequence[int] = (),
 ) -> JobResult:
-    """Create the job or its next version, within the limits of the cluster and the namespace."""
+    """Create the job or its next version, within the limits of the cluster and the namespace.
+
+    A merge passes `ready_in_fork`; see `shrinking.gaps_after`.
+    """
     spec, restarts = command.job, outcome == "restarted"
     rejected = check_limits(store, job, index, spec, restarts=restarts)
     garbage = rejected or admission.find_room(store, index, [spec], restarts=restarts)
@@ -175,7 +185,7 @@ def put(
     follow_ups = admit_by_features(store, job, index, command, restarts=restarts)
     if isinstance(follow_ups, JobResult):
         return follow_ups
-    result = put_checked(store, job, index, command, digest, outcome)
+    result = put_checked(store, job, index, command, digest, outcome, ready_in_fork=ready_in_fork)
     for follow_up in follow_ups:
         result = replace(result, changes=(*result.changes, *follow_up()))
     if garbage:
@@ -218,6 +228,8 @@ def check_limits(
     if job is not None and (objection := rollback.replicas_objection(spec)):
         why, hint = objection
         return _unsupported(job, index, f"cannot have {spec.replicas} replicas if it {why}", hint)
+    if job is not None and (objection := shrinking.gaps_objection(job, spec)):
+        return _unsupported(job, index, *objection)
     if job is not None and is_unchanged(job, spec) and not restarts:
         return None
     return _over_quota(store, job, spec, index) or services.check_job_ports(store, spec, index)
@@ -229,7 +241,14 @@ def is_unchanged(job: JobRecord, spec: ResolvedJob) -> bool:
 
 
 def put_checked(
-    store: StateStore, job: JobRecord | None, index: int, command: SubmitJob, digest: bytes, outcome: str = "replaced"
+    store: StateStore,
+    job: JobRecord | None,
+    index: int,
+    command: SubmitJob,
+    digest: bytes,
+    outcome: str = "replaced",
+    *,
+    ready_in_fork: Sequence[int] = (),
 ) -> JobResult:
     """Create the job or its next version. The caller has checked every rule."""
     restarts = outcome == "restarted"
@@ -241,7 +260,12 @@ def put_checked(
         store.jobs.set_quarantine(job, "")
         store.update_pending_many(job)
     rollout_events = [] if created else deployment.mark_stable(store, job, index, command.time_ms)
+    former_gaps = job.gaps
+    if not created:
+        job.gaps = shrinking.gaps_after(store, job, command.job, command.time_ms, ready_in_fork)
     rollout_events += _put_version(store, job, command, index, created=created, restarts=restarts)
+    if former_gaps:  # queue those that were filled
+        store.update_pending_many(job, np.array(former_gaps, dtype=np.int64))
     rollout_events += services.assign_virtual_ip(store, job, index)
     return _accept(store, job, index, command, digest, outcome, rollout_events)
 
@@ -421,6 +445,7 @@ def _accept(
             "timestamp_us": now_us,
             **({"revises": True} if outcome == "replaced" and job.revision_start == job.version else {}),
             "replicas": job.spec.replicas,
+            **({"gaps": list(job.gaps)} if job.gaps else {}),
             **_traced_settings(job),
         },
     )
@@ -519,7 +544,7 @@ def _over_quota(store: StateStore, job: JobRecord | None, spec: ResolvedJob, ind
     together = spec.replicas if spec.gang or spec.workload.kind == "service" else min(spec.replicas, 1)
     per_allocation = allocation_usage(requests_of(spec), spec.gpu_thousandths)
     for shortfall in store.namespaces.shortfalls(namespace, per_allocation, together, empty=True):
-        if job is None or shortfall.need > job.usage.get(shortfall.resource, 0) * job.replicas:
+        if job is None or shortfall.need > job.usage.get(shortfall.resource, 0) * job.desired:
             need, limit = (
                 format_amount(shortfall.resource, shortfall.need),
                 format_amount(shortfall.resource, shortfall.quota),

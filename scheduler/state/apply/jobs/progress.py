@@ -72,7 +72,7 @@ def _uncharge_surplus(store: StateStore, job: JobRecord, index: int, now_ms: int
     for row in lost_quota.lost_rows(job, attempts):
         if row in attempts.uncharged or not (attempts.stop_index[row] and attempts.is_abandoned(row)):
             continue
-        is_surplus = job.stopped or attempts.ordinal[row] >= continued
+        is_surplus = job.stopped or attempts.ordinal[row] >= continued or job.is_surplus(attempts.ordinal[row])
         if store.restart_holds.share_lost_quota(job, row, now_ms) or is_surplus:
             store.uncharge(row)
             store.jobs.unblock_events += 1

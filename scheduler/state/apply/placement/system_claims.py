@@ -60,8 +60,7 @@ def admits_replacements(store: StateStore, system_job: JobRecord, job: JobRecord
         return False
     if job.spec.priority < system_job.spec.priority and not store.holds.may_preempt(system_job, job):
         return False
-    admitted = min(job.replicas, job.admitted)
-    never_placed = admitted - int((job.newest[:admitted] != NONE).sum())
+    never_placed = int((job.replica_rows[: job.admitted] == NONE).sum())
     return len(job.pending) > never_placed
 
 

@@ -524,7 +524,9 @@ def test_job_that_changes_shape_inherits_the_quota_of_its_lost_attempts(
             assert store.jobs.by_id["default/web"].rollout.is_active
             assert "queued.0" not in started or kind == "gang", node
         else:
-            assert set(started) == {f"web.{ordinal}" for ordinal in range(after)}, node
+            ordinals = store.jobs.by_id["default/web"].ordinals[:after]
+            assert set(started) == {f"web.{ordinal}" for ordinal in ordinals}, node
+            assert len(set(started)) == after
             assert restored(world.state).store.namespaces.usage.of("default")["cpu"] == 900
             assert not store.holds.restarting()
 

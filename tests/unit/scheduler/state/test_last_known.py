@@ -79,8 +79,8 @@ def test_fenced_endpoints_are_never_used() -> None:
 
 def test_endpoint_that_was_unready_or_stopping_is_not_used() -> None:
     cluster = Cluster()
-    cluster.report("default/web.0", "running", ready=False)
     cluster.update(replicas=1)
+    cluster.report("default/web.0", "running", ready=False)
     cluster.lose("a1", "a2")
     assert cluster.served() == []
 
