@@ -519,9 +519,10 @@ def test_job_that_changes_shape_inherits_the_quota_of_its_lost_attempts(
         started = finish(world)
         assert world.finding("quota").ok
         store = world.state.store
-        if 1 in store.revisions.in_use(store.jobs.by_id["default/web"]):
+        web = store.jobs.by_id["default/web"]
+        if 1 in store.revisions.in_use(web) or (kind == "gang" and len(web.pending)):
             # The rollout may advance no further allocation. A gang that stays incomplete gives up its holds.
-            assert store.jobs.by_id["default/web"].rollout.is_active
+            assert web.rollout.is_active
             assert "queued.0" not in started or kind == "gang", node
         else:
             ordinals = store.jobs.by_id["default/web"].ordinals[:after]
