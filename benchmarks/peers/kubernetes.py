@@ -23,6 +23,7 @@ from cluster.net.connector import tcp_connector
 
 API: Final = "https://127.0.0.1:6443"
 PODS: Final = f"{API}/api/v1/namespaces/default/pods"
+KUBECONFIG: Final = "kubeconfig.json"
 PODS_PER_NODE: Final = 110
 _METADATA_ONLY: Final = {"Accept": "application/json;as=PartialObjectMetadata;g=meta.k8s.io;v=v1"}
 
@@ -83,8 +84,8 @@ class Kubernetes:
 
 
 @asynccontextmanager
-async def control_plane(directory: Path, options: Options) -> AsyncIterator[Kubernetes]:
-    """Start the control plane and create the nodes."""
+async def api_server(directory: Path, etcd_members: int) -> AsyncIterator[Servers]:
+    """Start etcd and the API server. Further programs can connect with `KUBECONFIG`."""
     token = secrets.token_hex(16)
     async with aiohttp.ClientSession(
         headers={"Authorization": f"Bearer {token}"},
@@ -92,11 +93,19 @@ async def control_plane(directory: Path, options: Options) -> AsyncIterator[Kube
         timeout=aiohttp.ClientTimeout(total=None),
     ) as http:
         servers = Servers(directory, http)
-        _start_api_server(servers, _start_etcd(servers), token)
+        _start_api_server(servers, _start_etcd(servers, etcd_members), token)
+        _write_kubeconfig(servers, token)
         await servers.until(lambda: servers.call(f"{API}/api/v1/namespaces/default"))
         await servers.until(lambda: servers.call(PODS))
+        yield servers
+
+
+@asynccontextmanager
+async def control_plane(directory: Path, options: Options) -> AsyncIterator[Kubernetes]:
+    """Start the control plane and create the nodes."""
+    async with api_server(directory, etcd_members=3) as servers:
         await concurrently(options.nodes, 32, lambda number: servers.call(f"{API}/api/v1/nodes", _node(number)))
-        _start_scheduler(servers, token)
+        _start_scheduler(servers)
         system = Kubernetes(servers)
         async with asyncio.TaskGroup() as group:
             watch = group.create_task(system.watch())
@@ -112,10 +121,11 @@ def _node(number: int) -> dict[str, object]:
     }
 
 
-def _start_etcd(servers: Servers) -> list[str]:
+def _start_etcd(servers: Servers, members: int) -> list[str]:
     """Start the members, and return their client URLs."""
-    peers = {f"etcd{number}": f"http://127.0.0.1:{2480 + number}" for number in (1, 2, 3)}
-    clients = [f"http://127.0.0.1:{2380 + number}" for number in (1, 2, 3)]
+    numbers = range(1, members + 1)
+    peers = {f"etcd{number}": f"http://127.0.0.1:{2480 + number}" for number in numbers}
+    clients = [f"http://127.0.0.1:{2380 + number}" for number in numbers]
     for (name, peer), client in zip(peers.items(), clients, strict=True):
         servers.start(
             name,
@@ -158,19 +168,22 @@ def _start_api_server(servers: Servers, etcd: Sequence[str], token: str) -> None
     )
 
 
-def _start_scheduler(servers: Servers, token: str) -> None:
+def _write_kubeconfig(servers: Servers, token: str) -> None:
     kubeconfig = {
         "clusters": [{"name": "bench", "cluster": {"server": API, "insecure-skip-tls-verify": True}}],
         "users": [{"name": "bench", "user": {"token": token}}],
         "contexts": [{"name": "bench", "context": {"cluster": "bench", "user": "bench"}}],
         "current-context": "bench",
     }
+    servers.write(KUBECONFIG, kubeconfig)
+
+
+def _start_scheduler(servers: Servers) -> None:
     configuration = {
         "apiVersion": "kubescheduler.config.k8s.io/v1",
         "kind": "KubeSchedulerConfiguration",
-        "clientConnection": {"kubeconfig": "kubeconfig.json", "qps": -1},  # the default allows 50 requests a second
+        "clientConnection": {"kubeconfig": KUBECONFIG, "qps": -1},  # the default allows 50 requests a second
         "leaderElection": {"leaderElect": False},
     }
-    servers.write("kubeconfig.json", kubeconfig)
     servers.write("scheduler.json", configuration)
     servers.start("kube-scheduler", "kube-scheduler", "--config=scheduler.json", "--secure-port=0")

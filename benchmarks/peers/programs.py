@@ -16,6 +16,7 @@ VERSIONS: Final = {"nomad": "1.11.3", "kubernetes-server": "1.34.3", "etcd": "3.
 PACKAGES: Final = {
     "nomad": "nomad",
     "kube-apiserver": "kubernetes-server",
+    "kube-controller-manager": "kubernetes-server",
     "kube-scheduler": "kubernetes-server",
     "etcd": "etcd",
 }
