@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import Counter
-from collections.abc import Awaitable, Callable, Set
+from collections.abc import Awaitable, Callable, Mapping, Set
 from functools import partial
 from typing import TypeVar
 
@@ -170,6 +170,11 @@ class StatusReader:
         """Whether there are jobs and none of them has a pending allocation."""
         found = await self.jobs(replica) if jobs else None
         return found is not None and not any(job.job in jobs and _has_pending(job) for job in found)
+
+    async def are_ready(self, replica: str, minimums: Mapping[str, int]) -> bool:
+        """Whether each of these jobs has at least so many ready allocations."""
+        ready = {job.job: job.counts.ready for job in await self.jobs(replica) or ()}
+        return all(job in ready and ready[job] >= minimum for job, minimum in minimums.items())
 
     async def never_started(self, jobs: Set[str], timeout_s: float) -> list[str]:
         """Wait until each job has started a process. Return the jobs that have not by the timeout."""

@@ -24,7 +24,7 @@ from msgspec import inspect as types
 from prometheus_client.parser import text_string_to_metric_families
 
 from agents.node.metrics import MetricsTracker
-from chaos.backends.support import BACKENDS, WORKLOAD_BACKENDS
+from chaos.backends.support import BACKENDS
 from chaos.checkers import CHECKERS
 from chaos.faults.parameters import PARAMETERS
 from chaos.faults.registry import FAULTS
@@ -627,7 +627,7 @@ def faults_page() -> Iterator[str]:
         rows = []
         for spec in specs:
             synopsis = spec.synopsis() + ("" if spec.acts_on == "node" else f" (on {spec.acts_on}s)")
-            on_workloads = ", ".join(WORKLOAD_BACKENDS) if spec.on_workloads else ""
+            on_workloads = ", ".join(spec.workload_backends)
             rows.append((f"`{spec.name}`", prose(spec.description), synopsis, ", ".join(spec.backends), on_workloads))
         yield table(("Fault", "Effect", "Parameters", "On nodes", "On workloads"), rows)
     yield "## Parameters"

@@ -58,10 +58,10 @@ class OtherFaults(Protocol):
 
 
 class SystemChanges(Protocol):
-    """The system under test, as far as steps change it."""
+    """The system under test, or else the load, as far as steps change it."""
 
     async def apply(self, file: str, others: OtherFaults, report: Callable[[Outcome], None]) -> None:
-        """Apply a file, and return when its rollout has ended or has run out of time."""
+        """Apply a file, and return when the step has ended or has run out of time."""
         ...
 
     def expect_exits(self, allocations: Collection[str], *, for_good: bool) -> None:
@@ -76,7 +76,7 @@ class Activity:
         self,
         name: str,
         fault: ResolvedFault,
-        workloads: Workloads,
+        workloads: Workloads | None,
         system: SystemChanges | None,
         others: OtherFaults,
         report: Callable[[Outcome], None],
@@ -136,6 +136,7 @@ class Activity:
                 tasks.create_task(self._execute(execution, command.timeout_ms / 1000))
 
     async def _execute(self, execution: _Execution, timeout_s: float) -> None:
+        assert self._workloads is not None, "the engine refuses a command without real workloads"
         remaining_s = timeout_s
         async with asyncio.TaskGroup() as tasks:
             running = tasks.create_task(execution.run(self._workloads, self._name))
@@ -172,6 +173,7 @@ class Activity:
         return "the member's exit" if is_expected and await self._has_exited(execution) else ""
 
     async def _has_exited(self, execution: _Execution) -> bool:
+        assert self._workloads is not None, "the command has run"
         deadline_s = _now_s() + EXIT_WAIT_S
         while await _incarnation(self._workloads, execution.allocation) == execution.incarnation:
             if _now_s() > deadline_s:

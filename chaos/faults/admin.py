@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import PurePath
 from typing import Final
 
+from chaos.backends.support import BACKENDS
 from chaos.faults.base import Fault, Selectors
 from chaos.redaction import hide
 
@@ -54,13 +55,17 @@ class Command(AdminFault, frozen=True):
 
 
 class Apply(AdminFault, frozen=True):
-    """Apply a changed job file, manifest or Compose file to a scenario's system, and follow the rollout."""
+    """Apply a changed job file, manifest or Compose file to a scenario's system, or a job file to its load."""
 
     name = "apply"
     sentence = "The update to {label} was requested"
     implied_target = ""
     values = {"file": ("etcd-v2.yaml",)}
     file: str
+
+    @property
+    def workload_backends(self) -> tuple[str, ...]:
+        return BACKENDS
 
     @property
     def ends_by_itself(self) -> bool:

@@ -12,7 +12,7 @@ import msgspec
 from msgspec import Struct
 
 from chaos.backends.simulator import Simulator
-from chaos.backends.support import ON_DISKS, ON_NODES, ON_WORKLOADS, PROCESS_EFFECTS
+from chaos.backends.support import ON_DISKS, ON_NODES, ON_WORKLOADS, PROCESS_EFFECTS, WORKLOAD_BACKENDS
 from chaos.errors import in_field
 from chaos.faults.parameters import PARAMETERS, Value
 from cluster.faults.effects import NodeAction, NodeEffect
@@ -143,6 +143,11 @@ class Fault(Struct, frozen=True):
         suits_allocations = self.acts_on == "node" or (self.acts_on == "replica" and self.on_disks)
         takes_any_target = suits_allocations and self.implied_target is None
         return takes_any_target and not isinstance(self, WatchingFault) and self.needs <= ON_WORKLOADS
+
+    @property
+    def workload_backends(self) -> tuple[str, ...]:
+        """The backends that can apply the fault to allocations."""
+        return WORKLOAD_BACKENDS if self.on_workloads else ()
 
     @property
     def ends_by_itself(self) -> bool:

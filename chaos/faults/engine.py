@@ -108,7 +108,7 @@ class Engine:
         run: The run's ID.
         members: Resolves ``job:`` selectors. The default knows no roles.
         keep_majority: Skip the faults that would leave no majority connected.
-        system: The system under test, which an `apply` needs.
+        system: The system under test or the load, which an `apply` needs.
         triggers: Watches that system.
         report: Called with a line about each command that has ended. `run` replaces it.
 
@@ -210,8 +210,8 @@ class Engine:
         check_steps_supported((fault.step for fault in faults), self._backend.name)
         for step in (fault.step for fault in faults):
             if step.file and self._system is None:
-                raise FaultUnsupported("apply needs a scenario with a [system]", hint="use `skerry run FILE` instead")
-            if step.workloads_only and self._backend.workloads is None:
+                raise FaultUnsupported("apply needs a scenario", hint="use `skerry run FILE` instead")
+            if step.needs_real_workloads and self._backend.workloads is None:
                 raise FaultUnsupported(
                     f"cannot apply {step.fault} to the workloads of {', '.join(step.selectors)}: "
                     f"{self._backend.workloads_unavailable}",
@@ -531,7 +531,7 @@ class Engine:
             effect, action = fault.definition.effect(), fault.definition.action()
             active.proof.phases.add(phase)
             await workloads.impair_disks(phase, ProcessFault.of(fault.nodes, effect, action, self._rng.getrandbits(32)))
-        elif fault.is_admin and workloads is not None:
+        elif fault.is_admin:
             report = partial(self._record_outcome, active)
             active.activity = Activity(phase, fault, workloads, self._system, self, report)
             await active.activity.wait_for_start()

@@ -157,6 +157,11 @@ class Step(
         return bool(job_selectors(parts)) or self.traffic == "workloads" or among_agents or self.is_admin
 
     @property
+    def needs_real_workloads(self) -> bool:
+        """Whether the step must reach into allocations. An update needs only the API."""
+        return self.workloads_only and not self.file
+
+    @property
     def destroys_replica_data(self) -> bool:
         """Whether the fault cuts the power of a replica, damages its disk, or makes its data expire."""
         if self.fault is None or self.workloads_only:
@@ -170,7 +175,8 @@ class Step(
         """The backends that support the step."""
         if self.fault is None:
             return BACKENDS
-        return WORKLOAD_BACKENDS if self.workloads_only else FAULTS[self.fault].backends
+        fault = FAULTS[self.fault]
+        return fault.workload_backends if self.workloads_only else fault.backends
 
 
 class ScheduledFault(Struct, frozen=True):

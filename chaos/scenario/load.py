@@ -10,24 +10,32 @@ from __future__ import annotations
 import asyncio
 import itertools
 import time
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from contextlib import suppress
+from pathlib import PurePath
 from typing import Any
 
 from chaos.backends import paths
 from chaos.backends.protocols import Api, Emitter, NoResponse, NotSent
+from chaos.cluster_status import until
+from chaos.faults import activity
+from chaos.faults.resolution import list_names
 from chaos.history.recorder import Recorder
 from chaos.scenario.clients import LockClient
 from chaos.scenario.schema import Load, parse_seconds
 from chaos.system.waiting import is_set_within
+from chaos.trace.members import member_name
 from cluster.serialization.encoding import without_defaults
 from cluster.trace_codes import NoteCode
+from scheduler.jobspec.resolve import resolve_object
 from scheduler.model.containers.task import GRACE_DEFAULT_S
 from scheduler.model.provisional import is_provisional
 from scheduler.model.responses.jobs import JobDetail, JobWriteResponse
 
 RESOLVE_TIMEOUT_S = 10.0
 """Time allowed for resolving unknown outcomes after the last heal."""
+UPDATE_TIMEOUT_S = 30.0
+"""Time allowed for the submissions of an `apply` step."""
 RETRY_INTERVAL_S = 0.5
 STOP_TIMEOUT_S = 3.0
 LATE_WRITE_S = 7.0
@@ -44,7 +52,7 @@ Request = Callable[[Recorder, int, int], Coroutine[Any, Any, None]]
 
 
 class LoadGenerator:
-    """Run one client per replica. Together they send requests at the load's rates.
+    """Run one client per replica. Together they send requests at the load's rates. Implements `SystemChanges`.
 
     Attributes:
         acknowledged: (loop time, log index) of every write that a quorum acknowledged, in order.
@@ -74,6 +82,10 @@ class LoadGenerator:
         self._unanswered: dict[str, tuple[str, dict[str, Any]]] = {}
         """The job and the body of each submission that may still take effect, by request ID."""
         self._late_writes_end_s = 0.0
+        self._updated: set[str] = set()
+        """The jobs that a step has updated. Submitting one again would undo an automatic rollback."""
+        self._update_turn = asyncio.Lock()
+        self._update_numbers = itertools.count(1)
 
     @property
     def jobs(self) -> list[str]:
@@ -84,6 +96,16 @@ class LoadGenerator:
     def has_allocations(self) -> bool:
         """Whether any job of the load asks for an allocation."""
         return any(job.get("replicas", 1) for job in self._jobs.values())
+
+    @property
+    def ready_min(self) -> dict[str, int]:
+        """For each submitted service, how many ready allocations its update strategy guarantees."""
+        minimums = {}
+        for key in sorted(self.accepted):
+            job = resolve_object(self._jobs[key])
+            if job.workload.kind == "service" and job.replicas:
+                minimums[key] = job.replicas - (job.update.unavailable_max if job.update.is_rolling else 0)
+        return minimums
 
     @property
     def grace_s(self) -> float:
@@ -148,7 +170,48 @@ class LoadGenerator:
         if self._load.order == "sequential":
             elapsed_s = asyncio.get_running_loop().time() - self._started_s
             sequence = int(jobs * elapsed_s / self._duration_s) if elapsed_s < self._duration_s else jobs - 1
-        await self._submit(f"{self._run}.{client.replica}.{turn}", self._keys[sequence % jobs], client)
+        key = self._keys[sequence % jobs]
+        if key not in self._updated:
+            await self._submit(f"{self._run}.{client.replica}.{turn}", key, client)
+
+    async def apply(self, file: str, others: activity.OtherFaults, report: Callable[[activity.Outcome], None]) -> None:
+        """Submit a file as the new version of the jobs that have its name.
+
+        The step does not follow the rollout. Skerry is under test here, and a release may be broken on purpose.
+        """
+        name = PurePath(file).name
+        [template] = Load(files=(file,)).job_documents()
+        renamed = (_named(template, self._run, number) for number in range(len(self._keys)))
+        jobs = {key: job for key, job in renamed if key in self._jobs}
+        self._updated.update(jobs)
+        try:
+            async with asyncio.timeout(UPDATE_TIMEOUT_S), self._update_turn:
+                await self._update(jobs)
+        except TimeoutError:
+            text = f"no replica acknowledged the file {name} within {UPDATE_TIMEOUT_S:g} s"
+            report(activity.Outcome("apply", "failed", text))
+        else:
+            text = f"the file {name} was submitted as {list_names([member_name(key) for key in jobs])}"
+            report(activity.Outcome("apply", "ok", text, jobs=tuple(jobs)))
+
+    def expect_exits(self, allocations: Collection[str], *, for_good: bool) -> None:
+        """Do nothing, because the exits of the load's allocations are not judged."""
+
+    async def _update(self, jobs: Mapping[str, dict[str, Any]]) -> None:
+        """Submit new versions of jobs, to each replica in turn until one acknowledges them."""
+
+        async def are_answered() -> bool:
+            return not any(key in jobs for key, _ in self._unanswered.values())
+
+        # An earlier submission that arrived after the update would undo it.
+        await until(are_answered, timeout_s=None)
+        for key, job in jobs.items():
+            self._jobs[key] = job
+            request = f"{self._run}.update.{next(self._update_numbers)}"
+            for client in itertools.cycle(self._clients):
+                if await self._submit(request, key, client):
+                    break
+                await asyncio.sleep(RETRY_INTERVAL_S)
 
     async def _read(self, client: Recorder, turn: int, _: int) -> None:
         """Read the job that was written last, which a stale replica is most likely to get wrong."""
@@ -179,8 +242,8 @@ class LoadGenerator:
                 turn += 1
                 await self._submit(request, key, clients[turn % len(clients)])
 
-    async def _submit(self, request: str, key: str, client: Recorder) -> None:
-        """Make one attempt to submit the job `key`, and track the outcome for retries and for the cleanup."""
+    async def _submit(self, request: str, key: str, client: Recorder) -> bool:
+        """Try once to submit the job `key`, and track that for retries and the cleanup. Return whether it succeeded."""
         self._to_stop.add(key)
         complete = client.invoke(request, "submit", key, retry=request in self.unknown)
         # A retry must repeat the first attempt's body, even from another side.
@@ -204,6 +267,7 @@ class LoadGenerator:
             self.unknown.pop(request, None)
         elif phase == "info":
             self.unknown.setdefault(request, (key, client))
+        return phase == "ok"
 
     def _job_for(self, key: str, side: str) -> dict[str, Any]:
         job = self._jobs[key]
@@ -293,9 +357,12 @@ def _jobs(load: Load, run: str) -> dict[str, dict[str, Any]]:
         "terminationGracePeriodSeconds": load.grace,
         "consistency": load.consistency,
     }
-    jobs = {}
     count = load.jobs or len(templates) or JOBS_DEFAULT
-    for number, template in zip(range(count), itertools.cycle(templates or [generated])):
-        name = f"{run}-{number}-{template.get('name', '')}"[:NAME_LENGTH_MAX].rstrip("-")
-        jobs[f"{template.get('namespace', 'default')}/{name}"] = template | {"name": name}
-    return jobs
+    numbered = zip(range(count), itertools.cycle(templates or [generated]))
+    return dict(_named(template, run, number) for number, template in numbered)
+
+
+def _named(template: dict[str, Any], run: str, number: int) -> tuple[str, dict[str, Any]]:
+    """Return the ID and the specification that a job file has as one of the load's jobs."""
+    name = f"{run}-{number}-{template.get('name', '')}"[:NAME_LENGTH_MAX].rstrip("-")
+    return f"{template.get('namespace', 'default')}/{name}", template | {"name": name}

@@ -121,7 +121,7 @@ class Run:
         self.stalls = StallMeter()
         self.load_s = (0.0, 0.0)
         self.system: SystemExperiment | None = None
-        self._later_images = image_requests(scenario.load.job_documents())
+        self._later_images = image_requests(scenario.load_with_updates.job_documents())
         if (system := scenario.system) is not None:
             scenario = scenario.in_namespace(id)
             parts = SystemScenario(
@@ -135,15 +135,16 @@ class Run:
         self._api = backend.api
         self._live = backend if isinstance(backend, LiveBackend) else None
         self._status = StatusReader(backend.api)
-        members, changes = (self.system.members, self.system.changes) if self.system else (None, None)
+        self._duration_s = parse_seconds(scenario.duration, "duration")
+        self._load = LoadGenerator(scenario.load, backend.api, backend.tracer, id, self._duration_s)
         self._engine = Engine(
             backend,
             self._status,
             rng,
             id,
-            members,
+            self.system.members if self.system else None,
             keep_majority=scenario.keep_majority,
-            system=changes,
+            system=self.system.changes if self.system else self._load,
             triggers=self.system.triggers if self.system else None,
         )
         if self.system is not None and self.system.suite is not None:
@@ -151,8 +152,6 @@ class Run:
         self.test: DrivenTest | None = None
         if driver is not None and self.system is not None:
             self.test = DrivenTest(driver, scenario, self.system, self._engine, backend, id, say)
-        self._duration_s = parse_seconds(scenario.duration, "duration")
-        self._load = LoadGenerator(scenario.load, backend.api, backend.tracer, id, self._duration_s)
         self._http: HttpLoadGenerator | None = None
         if scenario.load.http is not None:
             if backend.gateway is None:
@@ -419,13 +418,14 @@ class Run:
         conditions: dict[str, Condition] = {
             "leader": status.confirms_leader,
             "all-placed": lambda replica: status.placed(replica, jobs or frozenset(load.accepted)),
+            "services-ready": lambda replica: status.are_ready(replica, load.ready_min),
             "state-hash-equal": lambda replica: status.converged(replica, index),
         }
         return {name: conditions[name] for name in self._scenario.expect.eventually}
 
     async def _expect_eventually(self, name: str, waiting: Awaitable[Claim]) -> None:
         if name == "all-placed" and not self._load.has_allocations:
-            self._eventually[name] = _nothing_placed("load.replicas is 0")
+            self._eventually[name] = _nothing_to_check(name, "load.replicas is 0")
             return
         with self._waiting_for(f"{name} to hold, for up to {self._scenario.expect.eventually[name]} after the heal"):
             self._eventually[name] = await waiting
@@ -455,7 +455,9 @@ class Run:
         if not still_holds:
             return deadline.claim(name, f"{name} held after the last heal, but not at the end of the run", is_met=False)
         if name == "all-placed" and (jobs := await self._status.never_started(self._load.accepted, limit_s)):
-            return _nothing_placed(f"{len(jobs)} job(s) never started a process")
+            return _nothing_to_check(name, f"{len(jobs)} job(s) never started a process")
+        if name == "services-ready" and not any(self._load.ready_min.values()):
+            return _nothing_to_check(name, "the load has no service that must keep an allocation ready")
         return claim
 
     async def _clean_up(self, interruption: Interruption) -> None:
@@ -499,8 +501,8 @@ class Run:
         return _too_small(self._scenario.cluster, await self._status.roles()) is None
 
 
-def _nothing_placed(why: str) -> Claim:
-    return Claim("all-placed", "liveness", "undecided", f"all-placed had nothing to check: {why}")
+def _nothing_to_check(name: str, why: str) -> Claim:
+    return Claim(name, "liveness", "undecided", f"{name} had nothing to check: {why}")
 
 
 async def _uninterrupted(cleanup: Awaitable[None]) -> None:

@@ -51,6 +51,7 @@ from scheduler.jobspec.routes import parse_route
 from scheduler.jobspec.schema import JobSpec
 from scheduler.model.limits import JOB_FILE_BYTES_MAX
 from scheduler.model.networking.routes import RouteSpec
+from scheduler.model.types import job_id
 
 FILE_BYTES_MAX = 256 << 10
 STEPS_MAX = 256
@@ -75,7 +76,7 @@ PURPOSES = {
     "clocks": "Test Skerry: wrong clocks",
 }
 """The headings of ``skerry chaos ls``."""
-EVENTUALLY = ("leader", "all-placed", "state-hash-equal")
+EVENTUALLY = ("leader", "all-placed", "services-ready", "state-hash-equal")
 SOMETIMES = (
     "leader-changed",
     "role-changed",
@@ -332,7 +333,7 @@ class Scenario(Struct, frozen=True, forbid_unknown_fields=True):
         """What the scenario tests, as a key of `PURPOSES`. For Skerry itself, its first fault decides."""
         if self.system is not None:
             return "software"
-        first = next((step for step in self.at if step.fault), None)
+        first = next((step for step in self.at if step.fault and not step.file), None)
         if first is None:
             return "crashes"
         fault = FAULTS[first.fault or ""]
@@ -354,7 +355,7 @@ class Scenario(Struct, frozen=True, forbid_unknown_fields=True):
         if backend == "sim" and self.system is not None:
             raise FaultUnsupported(
                 "the sim backend does not support [system], because it runs no real programs",
-                hint="use --backend proxy or netns",
+                hint="use --backend proxy or netns, or list the jobs in load.files",
             )
         check_steps_supported(self.at, backend)
 
@@ -363,12 +364,22 @@ class Scenario(Struct, frozen=True, forbid_unknown_fields=True):
         """The declared sides or, without any, the replicas."""
         return list(self.load.sides) or self.cluster.names[: self.cluster.replicas]
 
+    @property
+    def applied_files(self) -> tuple[str, ...]:
+        """The files that the steps apply: to the system or, if there is none, to the load."""
+        return tuple(dict.fromkeys(step.file for step in self.at if step.file))
+
+    @property
+    def load_with_updates(self) -> Load:
+        """The load, with every job file that it may submit."""
+        return self.load if self.system else replace(self.load, files=(*self.load.files, *self.applied_files))
+
     def bundles(self, namespace: str = "default") -> dict[str, Bundle]:
         """Read the system, as the entry "", and each file that a step applies. Raises ScenarioInvalid."""
         if self.system is None:
             return {}
         bundles = {"": self.system.bundle(self.params, namespace)}
-        for file in dict.fromkeys(step.file for step in self.at if step.file):
+        for file in self.applied_files:
             bundles[file] = replace(self.system, files=(file,)).bundle(self.params, namespace, is_update=True)
         return bundles
 
@@ -455,7 +466,10 @@ def _validated(scenario: Scenario, written: dict[str, Any], source: str, confine
     http = scenario.load.http
     if http is not None and http.file:
         http = replace(http, file=_job_file(http.file, source, confined))
-    scenario = replace(scenario, load=replace(scenario.load, files=files, http=http))
+    steps = (replace(step, file=_job_file(step.file, source, confined)) if step.file else step for step in scenario.at)
+    scenario = replace(scenario, load=replace(scenario.load, files=files, http=http), at=tuple(steps))
+    if len(scenario.applied_files) > APPLIED_FILES_MAX:
+        raise ScenarioInvalid(f"{source}: the steps apply more than {APPLIED_FILES_MAX} files")
     if scenario.system is not None and "load" not in written:
         scenario = replace(scenario, load=Load(rate="0/s"))
     else:
@@ -540,8 +554,7 @@ def _with_system(scenario: Scenario, source: str, confined: bool) -> Scenario:
     if system is None:
         if clients is not None or scenario.expect.check is not None:
             raise ScenarioInvalid(f"{source}: [clients] and expect.check need a [system] table")
-        if any(step.file for step in scenario.at):
-            raise ScenarioInvalid(f"{source}: a step that applies a file needs a [system] table")
+        _check_load_updates(scenario, source)
         return scenario
     system = replace(
         system,
@@ -560,8 +573,7 @@ def _with_system(scenario: Scenario, source: str, confined: bool) -> Scenario:
             _check_judgeable(clients, system, scenario.expect.check, source)
     with in_field("system", "start_period"):
         parse_seconds(system.start_period, f"{source}: system.start_period")
-    steps = (replace(step, file=_job_file(step.file, source, confined)) if step.file else step for step in scenario.at)
-    scenario = replace(scenario, system=system, at=tuple(steps))
+    scenario = replace(scenario, system=system)
     _check_system_files(scenario, system, source, confined)
     if clients is not None:
         with in_field("clients"):
@@ -601,11 +613,8 @@ def _check_disk_targets(scenario: Scenario, source: str) -> None:
 
 def _check_system_files(scenario: Scenario, system: System, source: str, confined: bool) -> None:
     """Read the files of the system and of the steps, and check that they define each job that the scenario names."""
-    applied = {step.file for step in scenario.at if step.file}
-    if len(applied) > APPLIED_FILES_MAX:
-        raise ScenarioInvalid(f"{source}: the steps apply more than {APPLIED_FILES_MAX} files")
     # A Compose file can read any file or variable of this machine, and run a build.
-    if confined and replace(system, files=(*system.files, *applied)).compose_files():
+    if confined and replace(system, files=(*system.files, *scenario.applied_files)).compose_files():
         raise ScenarioInvalid(f"{source}: a Compose file is not allowed here", hint="use `skerry chaos run`")
     bundles = scenario.bundles()
     _check_builds(bundles, source)
@@ -712,6 +721,19 @@ def _check_load(load: Load, source: str) -> None:
             raise ScenarioInvalid(f"{source}: load.sides.{side} must select replicas, not allocations")
     if len(load.read_files()) > (load.jobs or len(load.files)):
         raise ScenarioInvalid(f"{source}: load.jobs is less than the number of load.files", hint="omit load.jobs")
+
+
+def _check_load_updates(scenario: Scenario, source: str) -> None:
+    """Check that each file that a step applies is a new version of one of the load's job files."""
+    if not scenario.applied_files:
+        return
+    if not scenario.load.files:
+        raise ScenarioInvalid(f"{source}: a step that applies a file needs a [system] table, or load.files")
+    jobs = [job_id(spec.namespace, spec.name) for spec in scenario.load.read_files()]
+    for file, spec in zip(scenario.applied_files, Load(files=scenario.applied_files).read_files(), strict=True):
+        if (job := job_id(spec.namespace, spec.name)) not in jobs:
+            message = f"{source}: {Path(file).name} updates {job}, which is not in load.files"
+            raise ScenarioInvalid(message, hint=f"the jobs of the load are {', '.join(jobs)}")
 
 
 def _check_http(scenario: Scenario, source: str) -> None:

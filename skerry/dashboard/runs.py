@@ -241,7 +241,7 @@ def _read(file: Path) -> str:
 def _describe(file: Path, backend: Backend, *, saved: bool) -> ScenarioSummary:
     text = _read(file)
     scenario = parse_scenario(text, str(file), confined=True)
-    has_real_programs = bool(scenario.system) or any(step.workloads_only for step in scenario.at)
+    has_real_programs = bool(scenario.system) or any(step.needs_real_workloads for step in scenario.at)
     refused = (step for step in scenario.at if backend.name not in step.backends or step.destroys_replica_data)
     unsupported = list(dict.fromkeys(str(step.fault) for step in refused))
     unsupported += ["changed settings"] * bool(scenario.settings) + ["deliberate bugs"] * bool(scenario.breaks)

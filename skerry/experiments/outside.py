@@ -29,7 +29,7 @@ def list_outside(scenario: Scenario, home: Path, backend: str) -> list[str]:
     with recording_reads() as reads:
         # A file can refer to ${namespace}, so it must not be able to tell this reading from the run's.
         bundles = list(scenario.bundles(f"c{secrets.token_hex(4)[1:]}f").values())
-        load = [resolve(spec).workload for spec in scenario.load.read_files()]
+        load = [resolve(spec).workload for spec in scenario.load_with_updates.read_files()]
         if scenario.load.http is not None and scenario.load.http.file:
             load.append(resolve_object(scenario.load.http.job_spec()).workload)
     lines = []

@@ -53,7 +53,7 @@ class _Response(msgspec.Struct, frozen=True):
 
 def is_needed(scenario: Scenario) -> bool:
     """Return whether a temporary cluster for the scenario must run in a user namespace."""
-    reaches_workloads = scenario.system is not None or any(step.workloads_only for step in scenario.at)
+    reaches_workloads = scenario.system is not None or any(step.needs_real_workloads for step in scenario.at)
     return reaches_workloads and os.geteuid() != 0
 
 
@@ -81,7 +81,7 @@ def _jobs(scenario: Scenario) -> Iterator[dict[str, Any]]:
     for bundle in scenario.bundles().values():
         for job in bundle.jobs:
             yield without_defaults(job_from_object(job))
-    yield from map(without_defaults, scenario.load.read_files())
+    yield from map(without_defaults, scenario.load_with_updates.read_files())
     if scenario.load.http is not None and scenario.load.http.file:
         yield scenario.load.http.job_spec()
 

@@ -275,7 +275,7 @@ class Runner:
         bundles = scenario.bundles().values()
         builds = dict.fromkeys(build for bundle in bundles for build in bundle.builds)
         built = build_and_push(list(builds), home, self._say, is_quiet=not self.is_verbose)
-        jobs = [job for bundle in bundles for job in bundle.jobs] + scenario.load.job_documents()
+        jobs = [job for bundle in bundles for job in bundle.jobs] + scenario.load_with_updates.job_documents()
         push_host_images(jobs, [*built, *self._images], home, self._say)
         if scenario.suite is not None:
             push_suite_images(jobs, [*built, *self._images], home, self._say)

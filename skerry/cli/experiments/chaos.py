@@ -19,7 +19,6 @@ from msgspec.structs import replace
 from chaos.backends.live import heal_everything
 from chaos.backends.support import BACKENDS, WORKLOAD_BACKENDS
 from chaos.errors import RunDirectoryError, SearchInvalid
-from chaos.faults.base import Fault
 from chaos.faults.parameters import PARAMETERS, parse_seconds
 from chaos.faults.proof import Proof
 from chaos.faults.registry import FAULTS, check_supported, find_fault
@@ -705,7 +704,7 @@ def list_faults(fault: str | None, backend: str | None, output: str) -> int:
       skerry chaos faults delay
     """
     specs = list(FAULTS.values()) if fault is None else [find_fault(fault)]
-    specs = [spec for spec in specs if backend in (None, *spec.backends, *_workload_backends(spec))]
+    specs = [spec for spec in specs if backend in (None, *spec.backends, *spec.workload_backends)]
     # The fault exists, but not on this backend. Both branches raise an error that says so.
     if fault is not None and not specs:
         if FAULTS[fault].group == "admin":
@@ -730,7 +729,7 @@ def list_faults(fault: str | None, backend: str | None, output: str) -> int:
                 spec.name,
                 spec.group,
                 ",".join(spec.backends) or "-",
-                ",".join(_workload_backends(spec)) or "-",
+                ",".join(spec.workload_backends) or "-",
                 spec.description,
             )
             for spec in specs
@@ -738,7 +737,7 @@ def list_faults(fault: str | None, backend: str | None, output: str) -> int:
         print_table(("fault", "group", "on nodes", "on workloads", "effect"), rows)
     else:
         (spec,) = specs
-        print(f"{spec.name}: {spec.description}\nBackends: {', '.join(spec.backends or WORKLOAD_BACKENDS)}")
+        print(f"{spec.name}: {spec.description}\nBackends: {', '.join(spec.backends or spec.workload_backends)}")
         if spec.on_workloads and spec.backends:
             print(f"On workloads, with selectors such as job:NAME/0: {', '.join(WORKLOAD_BACKENDS)}")
         print(f"Parameters: {spec.synopsis() or 'none'}")
@@ -746,10 +745,6 @@ def list_faults(fault: str | None, backend: str | None, output: str) -> int:
             print(f"  {name:8} {PARAMETERS[name].description}")
         print(f"\n{spec.example_step()}")
     return OK
-
-
-def _workload_backends(spec: Fault) -> tuple[str, ...]:
-    return WORKLOAD_BACKENDS if spec.on_workloads else ()
 
 
 def fault_options(command: Callable[..., Any]) -> Callable[..., Any]:

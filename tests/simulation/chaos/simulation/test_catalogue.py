@@ -20,6 +20,7 @@ from tests.support.scenarios import load_scenario
 
 RANGES = {
     "agent-killed": {"replaced": (0, 0)},
+    "bad-release": {"replaced": (2, 2)},
     "broken-fencing": {"double_run_ms": (1, inf)},
     "cap-available": {
         "acked_provisional": (20, inf),
@@ -67,7 +68,16 @@ STORIES = {
 
 
 SIMULATED = [scenario.name for scenario in builtin_scenarios() if "sim" in scenario.backends]
-IN_CI = ("broken-fencing", "cap-available", "commit-wait", "hung-disk", "hung-follower", "two-sites", "wiped-replica")
+IN_CI = (
+    "bad-release",
+    "broken-fencing",
+    "cap-available",
+    "commit-wait",
+    "hung-disk",
+    "hung-follower",
+    "two-sites",
+    "wiped-replica",
+)
 
 
 @pytest.mark.parametrize("name", sample(SIMULATED, IN_CI, in_gate=("broken-fencing", "cap-available")))
