@@ -121,8 +121,8 @@ catalogue: $(STAMP)
 	@$(BIN)/python tools/run_catalogue.py $(SCENARIOS)
 
 # Takes hours: SIM_SEEDS whole-cluster seeds, the Raft model checker, both test suites with the tests marked `soak`,
-# SEEDS Raft schedules and JOB_EXAMPLES generated jobs, FUZZ_S seconds of fuzzing per decoder, the Dask example,
-# the live catalogue, and SOAK_MINUTES of live job churn.
+# SEEDS Raft schedules and JOB_EXAMPLES generated jobs, FUZZ_S seconds of fuzzing per decoder, the comparison of rollouts
+# with Kubernetes, the Dask example, the live catalogue, and SOAK_MINUTES of live job churn.
 # An interrupted run resumes; the results are in out/soak/COMMIT/report.txt.
 soak: $(STAMP)
 	@mkdir -p out/soak
@@ -134,6 +134,7 @@ soak: $(STAMP)
 	@SKERRY_SOAK=1 $(MAKE) --no-print-directory test-system
 	@SKERRY_FUZZ_S=$(FUZZ_S) $(BIN)/python -m pytest tests/unit/test_decoders_fuzzed.py -o timeout=0 $(PYTEST_FLAGS)
 	@$(BIN)/python tools/fuzz_api.py out/soak/api $(API_FUZZ_S)
+	@$(BIN)/python -m tests.conformance.rollouts
 	@$(BIN)/python -m pytest tests/e2e/soak_dask.py -o timeout=900 $(PYTEST_FLAGS)
 	@$(BIN)/python -m pytest tests/e2e/soak_sidecars.py -o timeout=900 $(PYTEST_FLAGS)
 	@$(MAKE) --no-print-directory test-criu
