@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 from msgspec import Struct
 
-from tests.conformance.rollouts.sequences import Outcome, Sequence
+from tests.conformance.rollouts.sequences import SETUP_WORDS, Outcome, Sequence
 
 
 class Shortfall(Struct, frozen=True):
@@ -24,9 +24,11 @@ class Shortfall(Struct, frozen=True):
         return next((name for name, applies in CHOICES.items() if applies(self)), None)
 
     def __str__(self) -> str:
-        lines = [self.sequence.text_until(self.step)]
-        for name, outcomes in (("Skerry", self.skerry), ("Kubernetes", self.kubernetes)):
-            lines.append(f"  {name:<11} {_describe(outcomes[self.step - 1])} -> {_describe(outcomes[self.step])}")
+        text = self.sequence.text_until(self.step)
+        lines = [text]
+        for step, event in enumerate(text.split()[SETUP_WORDS:], start=1):
+            ours, theirs = _describe(self.skerry[step]), _describe(self.kubernetes[step])
+            lines.append(f"  {event:<20} " + (ours if ours == theirs else f"Skerry: {ours}; Kubernetes: {theirs}"))
         return "\n".join(lines)
 
 

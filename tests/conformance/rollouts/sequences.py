@@ -79,7 +79,12 @@ class Step(Struct, frozen=True):
 
     def victims(self, running: Mapping[Key, Copy]) -> list[Key]:
         """Return the copies that a `fail` or `displace` picks."""
-        oldest_first = sorted(running, key=lambda key: (release_number(running[key].release), key))
+
+        def rank(key: Key) -> tuple[int, bool, Key]:
+            # Names differ between the systems, so they may only decide between copies that are alike.
+            return release_number(running[key].release), not running[key].is_ready, key
+
+        oldest_first = sorted(running, key=rank)
         if self.action == "fail":
             return [key for key in oldest_first if running[key].is_ready][: int(self.argument)]
         return oldest_first[:1] if self.argument == "oldest" else oldest_first[-1:]
