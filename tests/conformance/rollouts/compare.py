@@ -6,8 +6,9 @@ from collections import Counter
 from collections.abc import Callable
 
 from msgspec import Struct
+from msgspec.structs import replace
 
-from tests.conformance.rollouts.sequences import SETUP_WORDS, Outcome, Sequence
+from tests.conformance.rollouts.sequences import SETUP_WORDS, Outcome, Sequence, is_good
 
 
 class Shortfall(Struct, frozen=True):
@@ -20,7 +21,10 @@ class Shortfall(Struct, frozen=True):
 
     @property
     def choice(self) -> str | None:
-        """The documented choice that accounts for it, if any."""
+        """The documented choice that accounts for it, if any. An event that changed nothing does not end it."""
+        step = self.step
+        if step and all(Counter(side[step]) == Counter(side[step - 1]) for side in (self.skerry, self.kubernetes)):
+            return replace(self, step=step - 1).choice
         return next((name for name, applies in CHOICES.items() if applies(self)), None)
 
     def __str__(self) -> str:
@@ -32,12 +36,26 @@ class Shortfall(Struct, frozen=True):
         return "\n".join(lines)
 
 
-CHOICES: dict[str, Callable[[Shortfall], bool]] = {}
+def _keeps_failing_copy(shortfall: Shortfall) -> bool:
+    """Return whether a release on a full node made Kubernetes swap a good pod whose probes fail for a pending one."""
+    step, steps = shortfall.step, shortfall.sequence.steps
+    ours, theirs = shortfall.skerry[step], shortfall.kubernetes[step]
+    if step == 0 or steps[step].deployment.release == steps[step - 1].deployment.release:
+        return False
+    is_unchanged = Counter(ours) == Counter(shortfall.skerry[step - 1])
+    return is_unchanged and len(ours) == shortfall.sequence.room and _good(ours) >= _good(theirs)
+
+
+CHOICES: dict[str, Callable[[Shortfall], bool]] = {"failing copy kept": _keeps_failing_copy}
 """The deliberate differences, by their names in docs/conformance.md."""
 
 
 def ready(outcome: Outcome) -> int:
     return sum(copy.is_ready for copy in outcome)
+
+
+def _good(outcome: Outcome) -> int:
+    return sum(is_good(copy.release) for copy in outcome)
 
 
 def shortfalls(sequence: Sequence, skerry: list[Outcome], kubernetes: list[Outcome]) -> list[Shortfall]:

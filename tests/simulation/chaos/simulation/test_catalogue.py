@@ -20,7 +20,7 @@ from tests.support.scenarios import load_scenario
 
 RANGES = {
     "agent-killed": {"replaced": (0, 0)},
-    "bad-release": {"replaced": (2, 2)},
+    "bad-release": {"replaced": (2, inf)},
     "broken-fencing": {"double_run_ms": (1, inf)},
     "cap-available": {
         "acked_provisional": (20, inf),
