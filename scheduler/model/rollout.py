@@ -141,7 +141,10 @@ def next_step(
     outdated = _first(old & (began_ms > 0 and phase is not Phase.CANARY), order, canaries_left)
     budget = update.unavailable_max - (count - _count(ready)) if update.is_rolling else count
     rolled = outdated if fleet.held is None else outdated & ~fleet.held
-    rolled = _first(rolled, order, budget + _count(old & ~ready)) | (fleet.old & ~replica & ~ready)
+    spare = budget + _count(old & ~ready)  # what the new allocations leave of the budget
+    rolled = _first(rolled, order, spare)
+    if spare >= 0:  # otherwise an old surge allocation stands in for one of them, even if it is failing just now
+        rolled |= fleet.old & ~replica & ~ready
     rolled = _within_budget(rolled & (began_ms > 0 and phase is Phase.ROLLING), ready, budget)
 
     # Choose the allocations that leave draining nodes (`moved`), with the budget that the update has left.
@@ -158,7 +161,8 @@ def next_step(
     # Ask for surge allocations for the replicas that must go, but could not be stopped in this step.
     stays = ~(rolled | moved)
     waiting = _count(((outdated | (fleet.leaving & passes)) & stays)[:count])
-    surge = _surge(update, count, waiting, passes & stays, ready & stays)
+    may_serve = passes | fleet.old  # an old one may recover, while the replica that it stands in for is broken
+    surge = _surge(update, count, waiting, may_serve & stays, ready & stays)
     stop, moves = (tuple(flags.nonzero()[0].tolist()) for flags in (~stays, moved))
     surge_ready = _count(ready[count:])
     return replace(status, stop=stop, moved=moves, surge=surge, surge_ready=surge_ready, resumes=resumes, tied=tied)

@@ -260,6 +260,8 @@ def put_checked(
         store.jobs.set_quarantine(job, "")
         store.update_pending_many(job)
     rollout_events = [] if created else deployment.mark_stable(store, job, index, command.time_ms)
+    if not created and command.job.replicas > job.spec.replicas:
+        deployment.drop_unready_surge(store, job, index)
     former_gaps = job.gaps
     if not created:
         job.gaps = shrinking.gaps_after(store, job, command.job, command.time_ms, ready_in_fork)

@@ -254,6 +254,30 @@ def test_scale_down_does_not_let_a_bad_release_take_the_last_copy(recovers: bool
     assert cluster.serving() == {"bad" if recovers else "1": 1}
 
 
+@pytest.mark.parametrize("replicas", [1, 5])
+def test_change_of_count_during_a_surge_keeps_the_good_copies(replicas: int) -> None:
+    cluster = Cluster(strategy=SURGE)
+    cluster.release("bad")
+    cluster.scale(replicas)
+    cluster.settle(seconds=5)
+    fail_probes(cluster)
+    cluster.settle(seconds=5)
+    assert cluster.serving() == {"1": replicas}
+
+
+def test_old_surge_allocation_that_stands_in_for_a_broken_replica_keeps_its_revision() -> None:
+    cluster = Cluster(replicas=1, strategy=SURGE)
+    cluster.submit(cluster.file("2"))
+    while "1" in cluster.serving():
+        cluster.settle(seconds=1)
+    cluster.release("bad")
+    cluster.unready.add("2")
+    cluster.settle(seconds=4)
+    cluster.unready.remove("2")
+    cluster.settle(seconds=5)
+    assert cluster.serving() == {"2": 1}
+
+
 def test_history_keeps_every_revision_that_an_allocation_has() -> None:
     count = REVISIONS_KEPT + 3
     cluster = Cluster(replicas=count, strategy={"type": "OnDelete"})
@@ -266,12 +290,13 @@ def test_history_keeps_every_revision_that_an_allocation_has() -> None:
     assert cluster.serving() == {str(release + 1): 1 for release in range(count)}
 
 
-def test_change_of_strategy_resumes_a_stalled_rollout() -> None:
+@pytest.mark.parametrize("surge", [0, 1])
+def test_change_of_strategy_resumes_a_stalled_rollout(surge: int) -> None:
     cluster = Cluster(strategy=SURGE, affinity=APART)
     cluster.release("2")
     cluster.settle(seconds=DEADLINE_S)
     assert "stalled at 0 of 3: default/web.3 (revision 2) waits for a node" in cluster.reason()
-    cluster.release("2", strategy={"rollingUpdate": {"maxUnavailable": 1, "maxSurge": 1}})
+    cluster.release("2", strategy={"rollingUpdate": {"maxUnavailable": 1, "maxSurge": surge}})
     cluster.settle(seconds=10)
     assert cluster.serving() == {"2": 3}
 

@@ -82,7 +82,7 @@ def test_revision_that_is_never_ready_is_rolled_back_without_touching_the_old_on
     cluster.submit(surging(NEVER_READY, 2, deadline_ms=5_000, auto_rollback=True))
     assert cluster.watch() == (2, 3)
     assert cluster.shown().version == 3
-    assert cluster.shown().allocations == [replace(allocation, version=3) for allocation in before]
+    assert cluster.shown().allocations == [replace(allocation, version=3, revision=3) for allocation in before]
 
 
 def test_surge_ends_once_the_canary_is_ready() -> None:
