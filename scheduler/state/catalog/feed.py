@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import sys
-from collections import deque
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections import Counter, deque
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import takewhile
 from typing import Final, TypeVar
 
@@ -26,7 +26,7 @@ from scheduler.model.networking.catalog_stream import EVERYTHING, CatalogBatch
 from scheduler.model.networking.network import NodeSubnet
 from scheduler.model.networking.routes import Backend
 from scheduler.model.responses.services import ServiceEndpoint, ServicePortSummary, ServiceSummary
-from scheduler.model.types import PortMapping, job_id
+from scheduler.model.types import PortMapping, ResolvedJob, job_id
 from scheduler.state.apply.jobs.deployment import canary_versions
 from scheduler.state.catalog.listing import Listing
 from scheduler.state.catalog.parts import ITEMS_PER_ENTRY, STEP_ENTRIES, Delta, Part, batched, numbered
@@ -540,12 +540,9 @@ class CatalogFeed:
             return Service(
                 spec.namespace, spec.name, address, spec.ports, jobs, spec.publish_not_ready, spec.allocation_index
             )
-        if job is None or job.stopped or not job.spec.workload.ports:
+        if job is None or job.stopped or not (ports := _own_ports(job, store.jobs.outgoing_specs(job))):
             return None
-        ports = job.spec.workload.port_mappings()
-        own = [ServicePort(name=p.name, port=p.container_port, protocol=p.protocol) for p in ports]
-        unique = {(port.port, port.protocol): port for port in own}
-        return Service(job.namespace, job.name, format_address(row.address), tuple(unique.values()), (name,))
+        return Service(job.namespace, job.name, format_address(row.address), ports, (name,))
 
     def _kinds_of(self, service: Service) -> list[tuple[Endpoint, int]]:
         if (ordinal := service.allocation_index) is None:
@@ -617,6 +614,23 @@ def describe_endpoint(store: StateStore, service: Service, endpoint: Endpoint) -
         on_all_addresses=node is not None and not node.bridge,
         ports=[target for target in targets if target is not None],
     )
+
+
+def _own_ports(job: JobRecord, outgoing: Sequence[ResolvedJob]) -> tuple[ServicePort, ...]:
+    """Return the ports of a job's own service. Those of the `outgoing` revisions stay, because their copies serve."""
+    mappings = [port for spec in (*outgoing, job.spec) for port in spec.workload.port_mappings()]
+    numbers = Counter(name for name, _ in dict.fromkeys((port.name, port.container_port) for port in mappings))
+    unique = {
+        (port.container_port, port.protocol): ServicePort(
+            name=port.name,
+            port=port.container_port,
+            protocol=port.protocol,
+            # If a port has changed its number, both numbers lead to all copies.
+            target_port=port.name if outgoing and port.name and numbers[port.name] > 1 else None,
+        )
+        for port in mappings
+    }
+    return tuple(unique.values())
 
 
 def _kind(endpoint: Endpoint) -> Endpoint:

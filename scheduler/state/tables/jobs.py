@@ -364,7 +364,7 @@ class JobRecord(Struct, eq=False, gc=False):
         self.fence = 1 + grace_s if spec.workload.on_disconnect == "stop" else 0
         self.resource_fields = resource_fields_of(self.need, self.ports)
         self.policy = spec.attempt_policy
-        labels = {**dict(spec.rules.labels), JOB_LABEL: spec.owner}
+        labels = _labels_of(spec)
         self.incoming = IncomingWorkload(self.namespace, labels, spec.rules.pod_affinity)
         self.group = WorkloadGroup(self.namespace, labels, self.per_node, spec.rules.pod_affinity)
 
@@ -779,9 +779,12 @@ class JobTable:
         self.updates += record.version > 1
         self._on_saved(record)
         self.recharge(record)
-        if self.workloads.put(record.id, record.group):
-            self.selections.put_job(record.id, record.namespace, record.group.labels)
-        if record.id in self.networked or _shapes_catalog(record.spec) or record.spec.is_available:
+        outgoing = self.outgoing_specs(record)
+        earlier_labels = tuple(_labels_of(spec) for spec in outgoing if spec.rules.labels != record.spec.rules.labels)
+        if self.workloads.put(record.id, record.group) or earlier_labels != self.selections.earlier_labels(record.id):
+            self.selections.put_job(record.id, record.namespace, record.group.labels, earlier_labels)
+        is_networked = record.id in self.networked or _shapes_catalog(record.spec) or record.spec.is_available
+        if is_networked or any(map(_shapes_catalog, outgoing)):
             self.networked[record.id] = self.networked_changed[record.id] = None
         self.gpu_demand.put(record.number, record.spec)
         set_member(self.gangs, record.number, record.spec.gang)
@@ -807,6 +810,13 @@ class JobTable:
         set_member(self.with_timed_tolerations, record.number, any(spec.shortest_toleration_s for spec in specs))
         self.released += self.pinned.put(record.number, specs)
         self.needed.put(record.number, self.active_specs(record))
+
+    def outgoing_specs(self, record: JobRecord) -> list[ResolvedJob]:
+        """Return the earlier revisions that allocations have during a rollout, oldest first."""
+        if not record.rollout.revisions:
+            return []
+        revisions = sorted(dict.fromkeys(revision for revision, _ in record.rollout.revisions))
+        return [self.spec_of(record, revision) for revision in revisions if 0 < revision < record.revision_start]
 
     def active_specs(self, record: JobRecord) -> list[ResolvedJob]:
         """Return the specifications that the job may still start attempts with, without being changed by a user.
@@ -961,6 +971,10 @@ class JobTable:
     def _put_counters(self, value: tuple[int, tuple[tuple[int, int], ...]]) -> None:
         self.next_number, finished = value
         self.finished = dict(finished)
+
+
+def _labels_of(spec: ResolvedJob) -> dict[str, str]:
+    return {**dict(spec.rules.labels), JOB_LABEL: spec.owner}
 
 
 def _with_pins(revision: Revision, pins: Pins) -> Revision:

@@ -11,8 +11,11 @@ import pytest
 from scheduler.explain.placement import explain
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
+from scheduler.model.networking.catalog import ServicePort, ServiceSpec
+from scheduler.model.networking.routes import Backend
 from scheduler.model.types import ResolvedJob
 from scheduler.state.apply.jobs.history import REVISIONS_KEPT
+from scheduler.state.catalog.feed import CatalogFeed
 from tests.support.scheduler.forks import ForkedWorld, decisions
 from tests.support.scheduler.rollouts import WEB, RolloutWorld
 from tests.support.scheduler.scheduler_world import BAD, STOPPED, job
@@ -208,6 +211,29 @@ def test_canary_waits_for_its_promotion(event: Callable[[Cluster], None]) -> Non
     cluster.promote()
     cluster.settle(seconds=30)
     assert cluster.serving() == {"2": 5}
+
+
+def http(number: int) -> dict[str, Any]:
+    return {"ports": [{"name": "http", "containerPort": number}]}
+
+
+@pytest.mark.parametrize("change", [http(8081), {"ports": []}, {"labels": {"app": "wbe"}}])
+def test_old_copies_keep_their_traffic(change: dict[str, Any]) -> None:
+    def targets() -> list[int]:
+        feed.refresh()
+        backends = Backend(service="web"), Backend(service="web", port=8080), Backend(service="front")
+        return [len(feed.catalog.targets("default", backend)) for backend in backends]
+
+    cluster = Cluster(strategy=SURGE, **http(8080))
+    feed = CatalogFeed(cluster.state)
+    cluster.release("bad", **change)
+    cluster.apply(
+        commands.PutService(ServiceSpec(name="front", selector={"app": "web"}, ports=(ServicePort(port=8080),)))
+    )
+    assert targets() == [3, 3, 3]
+    cluster.unready.clear()
+    cluster.settle(seconds=30)
+    assert 0 in targets()
 
 
 def test_added_replicas_run_the_stable_revision_until_the_new_one_is_ready() -> None:
