@@ -16,6 +16,7 @@ from chaos.simulation.fuzz.knobs import OVERRIDE_PROBABILITY
 from chaos.simulation.fuzz.splits import AvailableLoad, draw_available, has_available_jobs
 from chaos.simulation.fuzz.workloads.generator import START_MS, Call, draw_load, qualified_name
 from chaos.simulation.fuzz.workloads.job_fields import LABELS
+from chaos.simulation.fuzz.workloads.releases import Mishap
 from chaos.simulation.profile import Policy, Profile, Transport, draw_profile, stream
 from cluster.config.settings import Topology
 from scheduler.model.containers.drivers import AVAILABLE, DRIVERS, PROCESS, driver_label
@@ -422,6 +423,9 @@ class Plan(Struct, frozen=True):
     """With 0, the catalog's batches are as slow as in a large and busy cluster."""
     catalog_bytes_per_s: int = 2 << 20
     """With 0, nodes get partial catalogs from the start. With a few bytes, they change to them during the run."""
+    has_releases: bool = False
+    """Whether the load comes from `workloads.releases`, so that an oracle can tell which revisions work."""
+    mishaps: tuple[Mishap, ...] = ()
 
     @property
     def surviving_agents(self) -> tuple[str, ...]:

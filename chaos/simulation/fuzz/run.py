@@ -27,6 +27,7 @@ from chaos.simulation.fuzz.oracles.revisions import Settled, check_revisions
 from chaos.simulation.fuzz.oracles.story import Witness, check_story
 from chaos.simulation.fuzz.oracles.timeline import Timeline
 from chaos.simulation.fuzz.phases import Phases
+from chaos.simulation.fuzz.phases import Workload as PhaseWorkload
 from chaos.simulation.fuzz.plan import Plan
 from chaos.simulation.fuzz.report import Failure, SeedResult
 from chaos.simulation.fuzz.workloads.admin import BackupWorkload, NodeLossWorkload, check_backup
@@ -39,6 +40,7 @@ from chaos.simulation.fuzz.workloads.impostor import Impostor
 from chaos.simulation.fuzz.workloads.isolation import IsolationWorkload
 from chaos.simulation.fuzz.workloads.locks import LockWorkload
 from chaos.simulation.fuzz.workloads.migrations import MigrationWorkload
+from chaos.simulation.fuzz.workloads.mishaps import MishapWorkload
 from chaos.simulation.fuzz.workloads.resources import ResourceWorkload
 from chaos.simulation.fuzz.workloads.transactions import TransactionWorkload
 from chaos.simulation.fuzz.workloads.watch import EventRange, EventWatcher, OpenStream, check_watch
@@ -114,7 +116,7 @@ def run_plan(
     recording.observers.append(timeline.observe)
     extra_knobs = SHORT_WAITS if {DEFRAG_BLOCKED_JOB, STARVING_JOB} & set(job_names(plan.load)) else ()
     with override_knobs(plan.seed, *extra_knobs), world:
-        observations = _simulate(world, plan, witness)
+        observations = _simulate(world, plan, timeline, witness)
         if witness is not None:
             observations.failures += check_story(trace_of(recording.records_by_process), witness)
         observations.failures += check_disruption(timeline.events, plan, world.now_ns / 1e9)
@@ -162,7 +164,7 @@ def _check_run(plan: Plan, recording: Recording, observations: Observations, *, 
     )
 
 
-def _simulate(world: World, plan: Plan, witness: Witness | None) -> Observations:
+def _simulate(world: World, plan: Plan, timeline: Timeline, witness: Witness | None) -> Observations:
     client_host = world.host(CLIENT)
     observations = Observations()
     failures = observations.failures
@@ -199,8 +201,11 @@ def _simulate(world: World, plan: Plan, witness: Witness | None) -> Observations
             workloads = (clients, locks, isolation, failover, backups, transactions, autoscaling, available, migrations)
             resources = ResourceWorkload(plan.resources, api, cluster)
             applications = ApplicationWorkload(plan.applications, api)
+            mishaps = MishapWorkload(plan, api, cluster, timeline)
             # An idle workload would still be a task, and change the order of tasks in every saved plan.
-            operators = (resources, applications) if plan.applications else (resources,)
+            operators: list[PhaseWorkload] = [resources]
+            operators += [applications] if plan.applications else []
+            operators += [mishaps] if plan.has_releases else []
             phases = Phases(plan, cluster, api, clients, (*workloads, *operators), engine, membership, node_loss, trace)
             watcher = EventWatcher(plan.watch, cluster.replicas, _stream_opener(world))
             watching = asyncio.create_task(watcher.run())
@@ -214,6 +219,7 @@ def _simulate(world: World, plan: Plan, witness: Witness | None) -> Observations
                 watching.cancel()
                 observations.event_ranges.extend(watcher.ranges)
                 observations.started = {name: node.started() for name, node in cluster.nodes.items()}
+                failures.extend(mishaps.failures)
                 failures.extend([*phases.failures, *check_backup(backups.saved, clients.job_files(), plan.load)])
                 failures.extend([*check_resources(resources.histories), *applications.failures])
 

@@ -1,4 +1,4 @@
-"""Choose the kind of plan that a seed runs: random faults, a full cluster without faults, or an outage of all nodes."""
+"""Choose the kind of plan that a seed runs: random faults, a full cluster, an outage of all nodes, or bad releases."""
 
 from __future__ import annotations
 
@@ -10,17 +10,21 @@ from chaos.simulation.fuzz.faults import step_on
 from chaos.simulation.fuzz.plan import Plan, draw_plan
 from chaos.simulation.fuzz.workloads.full_cluster import SETTLED_MS, draw_full_load, draw_outage_load, with_equal_nodes
 from chaos.simulation.fuzz.workloads.generator import Call
+from chaos.simulation.fuzz.workloads.releases import ReleaseLoad
 from chaos.simulation.profile import Profile, Transport, draw_profile, stream
 
 FULL_CLUSTER_PERCENT: Final = 14
 OUTAGE_PERCENT: Final = 6
+RELEASES_PERCENT: Final = 15
 
 
 def plan_of_seed(seed: int, transport: Transport | None = None, available: bool | None = None) -> Plan:
-    """Return the plan that `skerry sim` runs for a seed. Only plans with random faults can have available jobs."""
+    """Return the plan that `skerry sim` runs for a seed. With `available`, it is always one with random faults."""
     percentile = stream(seed, "kind of plan").randrange(100)
-    if available or percentile >= FULL_CLUSTER_PERCENT + OUTAGE_PERCENT:
+    if available or percentile >= FULL_CLUSTER_PERCENT + OUTAGE_PERCENT + RELEASES_PERCENT:
         return draw_plan(seed, transport, available)
+    if percentile >= FULL_CLUSTER_PERCENT + OUTAGE_PERCENT:
+        return draw_releases(seed, transport)
     draw = draw_full_cluster if percentile < FULL_CLUSTER_PERCENT else draw_outage
     return draw(seed, transport)
 
@@ -45,6 +49,15 @@ def draw_outage(seed: int, transport: Transport | None = None) -> Plan:
         at_ms += lead_ms
     faults.append(Step(as_duration(at_ms), fault="isolate-agents", for_=as_duration(for_ms)))
     return _plan(profile, tuple(faults), draw_outage_load(rng, profile))
+
+
+def draw_releases(seed: int, transport: Transport | None = None) -> Plan:
+    """Draw a plan in which services get good and broken releases, amid ordinary events."""
+    profile = with_equal_nodes(draw_profile(seed, transport), 4)
+    load = ReleaseLoad(stream(seed, "releases"), profile)
+    machines = (*profile.replica_names, *profile.agent_names)
+    faults, calls, mishaps = tuple(load.faults), tuple(load.calls), tuple(load.mishaps)
+    return Plan(profile, faults, calls, core=machines, rest=(), has_releases=True, mishaps=mishaps)
 
 
 def _plan(profile: Profile, faults: tuple[Step, ...], load: tuple[Call, ...]) -> Plan:

@@ -26,6 +26,7 @@ from chaos.simulation.mutations import (  # noqa: F401 (their decorators fill MU
     outcomes,
     provisional,
     rebalancing,
+    releases,
     reverts,
     serving,
     state,

@@ -91,7 +91,7 @@ def sim(
     """Fuzz simulated clusters with random faults and check their invariants.
 
     Most seeds determine a cluster of 3 to 5 replicas and at least 4 agents, at least 50 jobs, and at least 3 faults.
-    One in five instead updates the jobs of a full cluster without faults, or cuts all agents off.
+    One in three instead updates the jobs of a full cluster, cuts all agents off, or submits broken releases.
     The same seed always gives the same run, byte for byte. Exits 1 if a seed fails, and 6 if nothing failed but some
     check was inconclusive.
 

@@ -20,6 +20,7 @@ from chaos.simulation.fuzz.workloads.generator import (
     qualified_name,
 )
 from chaos.simulation.fuzz.workloads.job_fields import LABELS
+from chaos.simulation.fuzz.workloads.releases import RELEASE
 from chaos.simulation.os.kernel import Workload
 from chaos.simulation.profile import EVICTING_TAINT, SPECIAL_TAINT, NodeProfile
 from scheduler.fsm import FSM
@@ -503,13 +504,17 @@ def check_anti_affinity(processes: Mapping[str, Iterable[AttemptKey]], files: Jo
 def check_node_constraints(
     processes: Mapping[str, Iterable[AttemptKey]], files: JobFiles, nodes: Mapping[str, NodeProfile]
 ) -> str:
-    """Check that every process runs on a node that matches its pool, node selector and tolerations."""
+    """Check that every process runs on a node that matches its pool, node selector and tolerations.
+
+    The releases of one job may select different nodes, so `oracles.releases` checks those.
+    """
     for node, running in sorted(processes.items()):
         node_spec, labels = nodes[node], {**nodes[node].labels, "skerry/node": node}
         if node_spec.topology_policy:
             labels["skerry/cpu-policy"] = "static"
         for key in sorted(running):
-            if (file := _file_of(key, files)) is None:
+            file = _file_of(key, files)
+            if file is None or RELEASE in file.get("env", ()):
                 continue
             if file.get("pool", "default") not in (node_spec.pool, "all"):
                 return f"{key[0]} runs on {node}, which is in pool {node_spec.pool}"

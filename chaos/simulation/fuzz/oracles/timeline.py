@@ -36,6 +36,11 @@ class Timeline:
         self._newest = 0, "", 0
         """The highest applied index, with the replica that applied it first and the time."""
 
+    @property
+    def now_s(self) -> float:
+        """The true time."""
+        return self._now_ns() / 1e9
+
     def observe(self, node: str, kind: str, fields: dict[str, Any]) -> None:
         """Take one event from a `Recording`."""
         if kind in _COMMITTED:
@@ -45,7 +50,7 @@ class Timeline:
             self._newest = applied
         elif kind not in _LOCAL:
             return
-        self.events.append(Event(0, node, "", len(self.events), self._now_ns() / 1e9, kind, fields))
+        self.events.append(Event(0, node, "", len(self.events), self.now_s, kind, fields))
 
 
 class Cause(Enum):

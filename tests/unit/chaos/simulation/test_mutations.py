@@ -9,7 +9,7 @@ from click.testing import CliRunner
 from chaos.checkers import CHECKERS
 from chaos.errors import BreakUnknown
 from chaos.simulation.fuzz import phases
-from chaos.simulation.fuzz.oracles import disruption, serving
+from chaos.simulation.fuzz.oracles import disruption, releases, serving
 from chaos.simulation.fuzz.workloads import applications
 from chaos.simulation.mutations import MUTATIONS, apply_mutations, find_mutations, mutate_process, resolve_target
 from cluster.telemetry.trace import PROCESS_META
@@ -44,7 +44,7 @@ def test_mutation_has_the_signature_of_the_function_it_replaces(name):
 
 @pytest.mark.parametrize("name", sorted(MUTATIONS))
 def test_every_mutation_names_a_known_checker(name):
-    oracles = (*serving.CHECKERS, applications.CHECKER, disruption.CHECKER, phases.FINAL_STATE)
+    oracles = (*serving.CHECKERS, *releases.CHECKERS, applications.CHECKER, disruption.CHECKER, phases.FINAL_STATE)
     assert MUTATIONS[name].checker in (*CHECKERS, *oracles)
 
 
