@@ -147,6 +147,8 @@ class Place(Applied, frozen=True, tag="place"):
     """After a release, the requests that stay held for the allocation's next attempt, if that fits on the node."""
     shared: dict[str, int] = {}
     """After a release, the requests that stay held on the node for any allocation of the job."""
+    earlier_version: int = 0
+    """The job version that the attempt runs, if that belongs to an earlier revision than the current one."""
     migrates: int = 0
     """The epoch of the source, if the attempt is the destination of a migration."""
     state: str = ""

@@ -65,6 +65,7 @@ class RunningAllocations:
         needed: By job, the submission that set its minimum number of running allocations.
         running: (epoch, node) by job and allocation.
         probed: The last epoch of each allocation that was reported as unready.
+        outdated: The (allocation, epoch) of the attempts that were placed with an earlier revision.
     """
 
     KINDS = ("job", "status", "place", "node", "preempt", "roll", "migrate", "keep")
@@ -77,6 +78,7 @@ class RunningAllocations:
         self.needed: dict[str, Event] = {}
         self.running: dict[str, dict[str, tuple[int, str]]] = {}
         self.probed: dict[str, int] = {}
+        self.outdated: set[tuple[str, int]] = set()
         self._placed: dict[str, int] = {}
         """The newest epoch of each allocation."""
         self._stopped: dict[str, int] = {}
@@ -91,6 +93,9 @@ class RunningAllocations:
         Only these voluntary disruptions must respect a disruption budget. An exit, a lost node, a taint or an update
         also takes allocations out of `running`, but they are not returned.
         """
+        if event.k == "place" and event.has("earlier_version"):
+            epoch = event.number("index") if is_provisional(event.number("epoch")) else event.number("epoch")
+            self.outdated.add((event.text("allocation"), epoch))
         match event.k:
             case "job":
                 self._submitted(event)
@@ -337,11 +342,12 @@ class _Rollout:
         # it may have been, and one that is stopped only if it certainly was.
         ready_left, stops_ready_allocation = 0, False
         for name, (epoch, _) in allocations.running.get(job, {}).items():
+            is_old = epoch < self.revision_index or (name, epoch) in allocations.outdated
             if name not in stopped:
-                ready_left += self._is_ready(name, epoch, now_s, began, margin_s=-skew_s)
-            elif self._is_ready(name, epoch, now_s, began, margin_s=skew_s):
+                ready_left += self._is_ready(name, epoch, now_s, began, margin_s=-skew_s, is_old=is_old)
+            elif self._is_ready(name, epoch, now_s, began, margin_s=skew_s, is_old=is_old):
                 # The trace does not show exactly when a new allocation passed its probes and its `ready_ms` began.
-                is_new_and_probed = epoch > self.revision_index and allocations.probed.get(name) == epoch
+                is_new_and_probed = not is_old and allocations.probed.get(name) == epoch
                 if not (self._settings["ready_ms"] and is_new_and_probed):
                     stops_ready_allocation = True
 
@@ -350,11 +356,13 @@ class _Rollout:
             return f"{job} was left with {ready_left} ready allocations of {replicas} at index {event.number('index')}"
         return ""
 
-    def _is_ready(self, name: str, epoch: int, now_s: float, began: StartTimes, margin_s: float) -> bool:
+    def _is_ready(
+        self, name: str, epoch: int, now_s: float, began: StartTimes, *, margin_s: float, is_old: bool
+    ) -> bool:
         """Return whether the allocation is ready: always for an old revision, else after `ready_ms` + `margin_s`."""
         if not self._ordinals.includes(int(name.rpartition(".")[2]), self._settings["surge_max"]):
             return False
-        if epoch < self.revision_index or not self._settings["ready_ms"]:
+        if is_old or not self._settings["ready_ms"]:
             return True
         since_s = began.get((name, epoch))
         if since_s is None:
@@ -557,7 +565,7 @@ def gang_atomicity(trace: Trace) -> Finding:
     """Check that no committed plan leaves a gang partly placed.
 
     A member that exited may be replaced alone. Members stopped by a requeue must return together, except members whose
-    node was lost in the meantime.
+    node was lost in the meantime. During a rollout, members of an earlier revision do not wait for the new one.
     """
     verdict = Verdict("gang-atomicity")
     for incarnation, events in applied_from_start(trace, "job", "place", "preempt", "node"):
@@ -592,7 +600,7 @@ def gang_atomicity(trace: Trace) -> Finding:
             elif event.k == "place" and event.get("do") == "bind":
                 bound[event.text("allocation")] = event
                 placed.setdefault(job, set()).add(event.text("allocation"))
-                if job in submissions:
+                if job in submissions and not event.has("earlier_version"):
                     touched[job] = event
     return verdict.finding("no gang was placed")
 

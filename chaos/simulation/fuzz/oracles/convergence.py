@@ -20,7 +20,7 @@ from chaos.simulation.fuzz.workloads.generator import (
     qualified_name,
 )
 from chaos.simulation.fuzz.workloads.job_fields import LABELS
-from chaos.simulation.fuzz.workloads.releases import RELEASE
+from chaos.simulation.fuzz.workloads.releases import NO_ZONE, RELEASE
 from chaos.simulation.os.kernel import Workload
 from chaos.simulation.profile import EVICTING_TAINT, SPECIAL_TAINT, NodeProfile
 from scheduler.fsm import FSM
@@ -231,9 +231,10 @@ def check_no_transient_attempts(state: FSM, nodes: Iterable[str]) -> str:
         for key, attempt_state in sorted(attempts_on(state, node).items()):
             row = state.store.find(*key)
             waiting = not state.store.attempts.started_ms[row] and not state.store.attempts.stop_index[row]
-            if waiting and state.store.objects.missing(state.store.job_of(row).spec):
+            spec = state.store.jobs.spec_of(state.store.job_of(row), state.store.attempts.version[row])
+            if waiting and state.store.objects.missing(spec):
                 continue
-            claims = claims_of(state.store.job_of(row).spec.workload, state.store.attempts.ordinal[row])
+            claims = claims_of(spec.workload, state.store.attempts.ordinal[row])
             if not state.store.attempts.stop_index[row] and any(
                 claim in state.store.volumes.missing for claim in claims
             ):
@@ -516,6 +517,8 @@ def check_node_constraints(
             file = _file_of(key, files)
             if file is None or RELEASE in file.get("env", ()):
                 continue
+            if file.get("kind") == "system" and file.get("nodeSelector", {}).get("zone") == NO_ZONE:
+                continue  # its rollout stalls, and the earlier revision keeps its nodes
             if file.get("pool", "default") not in (node_spec.pool, "all"):
                 return f"{key[0]} runs on {node}, which is in pool {node_spec.pool}"
             if any(labels.get(name) != value for name, value in file.get("nodeSelector", {}).items()):

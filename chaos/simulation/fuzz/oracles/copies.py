@@ -67,10 +67,10 @@ class Copy:
         return int(self.allocation.rpartition(".")[2])
 
     def was_ever_ready(self, start_s: float, end_s: float) -> bool:
-        """Return whether it was a good, ready copy at some moment of an interval."""
+        """Return whether it was ready at some moment of an interval. Without a probe, even a broken process is."""
         start_s, end_s = max(start_s, self.life.start_s), min(end_s, self.life.end_s)
         always_failed = any(period.start_s <= start_s and end_s <= period.end_s for period in self.failing)
-        return works(self.file) and start_s <= end_s and not always_failed
+        return start_s <= end_s and not always_failed
 
     def was_always_ready(self, start_s: float, end_s: float) -> bool:
         """Return whether it was a good, ready copy throughout an interval."""
@@ -187,6 +187,11 @@ class History:
         """Return whether a node may be out of touch with the replicas."""
         return any(period.overlaps(at_s, at_s) for period in self.silent[node])
 
+    def is_disturbed(self, node: str, start_s: float, end_s: float) -> bool:
+        """Return whether a fault, a drain or a higher priority affects a node during an interval."""
+        periods = (*self.silent[node], *self.drained[node], *self.claimed[node])
+        return any(period.overlaps(start_s, end_s) for period in periods)
+
     def known_since_s(self, node: str, at_s: float) -> float:
         """Return the time of the oldest state of a node that the replicas may still believe at `at_s`."""
         since_s = at_s
@@ -196,7 +201,7 @@ class History:
         return since_s - REPORT_S
 
     def may_seem_ready(self, copy: Copy, at_s: float) -> bool:
-        """Return whether a good copy is ready, or its failure could not yet have been reported."""
+        """Return whether a copy is ready, or its failure could not yet have been reported."""
         return copy.was_ever_ready(self.known_since_s(copy.node, at_s), at_s)
 
     def _follow(self, event: Event) -> None:

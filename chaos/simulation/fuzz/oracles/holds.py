@@ -58,7 +58,7 @@ class HoldModel:
         self._store = store
         self._affinity = affinity
         self._stored = [
-            (store.jobs.by_number[number], hold)
+            (store.revisions.record(store.jobs.by_number[number], hold.ordinal), hold)
             for _, by_job in sorted(store.holds.on.items())
             for number, holds in sorted(by_job.items())
             for hold in holds
@@ -118,7 +118,7 @@ class HoldModel:
 
     def _shared_against(self, job: JobRecord) -> list[tuple[JobRecord, Hold]]:
         """Return the holds that belong to other jobs as a whole, and that the job must leave alone."""
-        others = ((holder, hold) for holder, hold in self._shared if holder is not job)
+        others = ((holder, hold) for holder, hold in self._shared if holder is not job.stored)
         return [(holder, hold) for holder, hold in others if holder.spec.priority >= job.spec.priority]
 
     def _is_shared(self, restart: Restart, job: JobRecord) -> bool:
@@ -180,7 +180,7 @@ class HoldModel:
             gives_way = is_replacing and (may_preempt or other.spec.priority == job.spec.priority)
             for slot, ordinal in other.ordinal_on.items():
                 staying = [row for row in store.nodes.rows[slot] if gives_way or not self._is_temporary(row, other)]
-                if ordinal in other.pending and has_room(store, other, slot, staying):
+                if ordinal in other.pending and has_room(store, store.revisions.record(other, ordinal), slot, staying):
                     slots.add(slot)
         return slots
 

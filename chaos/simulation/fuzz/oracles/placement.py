@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 
 from chaos.simulation.fuzz.oracles.affinity import NO_AFFINITY, AffinityModel
 from chaos.simulation.fuzz.oracles.holds import HoldModel
@@ -28,24 +28,24 @@ def check_placement(state: FSM, reachable: Collection[str], now_ms: int, affinit
         if job.stopped:
             continue
         if job.is_system:
-            for node in _usable_nodes(state, job, reachable, holds, affinity):
+            for node in _usable_nodes(state, job, _due_ordinals(job, now_ms), reachable, holds, affinity):
                 if store.nodes.slot_of[node] not in job.ordinal_on:
                     return f"the system job {job.id} has no allocation for {node}"
-        if not _has_due_allocation(job, now_ms):
-            continue
-        # The oracle does not search for a packing, so it reports a gang only if each member could have its own node.
-        needed = len(job.pending) if job.spec.gang else 1
-        feasible: list[str] = []
-        for node in _usable_nodes(state, job, reachable, holds, affinity):
-            # Each node has its own allocation of a system job, which cannot use the quota that another one holds.
-            ordinal = job.ordinal_on.get(store.nodes.slot_of[node], _next_ordinal(job))
-            if not _has_quota(state, holds, job, ordinal, needed):
-                continue
-            earlier_members = [(job.id, other) for other in feasible] if job.spec.gang else []
-            if not affinity.violation(job.id, node, placed + earlier_members):
-                feasible.append(node)
-        if len(feasible) >= needed:
-            return f"{job.id} is pending, but fits on {', '.join(feasible)}"
+        # Each allocation is placed with its own revision.
+        for revision, ordinals in store.revisions.grouped(job, _due_ordinals(job, now_ms)).items():
+            # The oracle searches for no packing, so it reports a gang only if each member could have its own node.
+            needed = len(revision.pending) if revision.spec.gang else 1
+            feasible: list[str] = []
+            for node in _usable_nodes(state, revision, ordinals, reachable, holds, affinity):
+                # Each node has its own allocation of a system job, which cannot use the quota that another one holds.
+                ordinal = job.ordinal_on.get(store.nodes.slot_of[node], ordinals[0])
+                if not _has_quota(state, holds, revision, ordinal, needed):
+                    continue
+                earlier_members = [(job.id, other) for other in feasible] if revision.spec.gang else []
+                if not affinity.violation(job.id, node, placed + earlier_members):
+                    feasible.append(node)
+            if len(feasible) >= needed:
+                return f"{job.id} is pending, but fits on {', '.join(feasible)}"
     return ""
 
 
@@ -60,23 +60,22 @@ def _has_quota(state: FSM, holds: HoldModel, job: JobRecord, ordinal: int, neede
     return not store.namespaces.shortfalls(job.namespace, job.usage, needed, held=held_quota)
 
 
-def _has_due_allocation(job: JobRecord, now_ms: int) -> bool:
-    """Return whether the job has a pending allocation that is not in its restart backoff."""
-    if not len(job.pending):
-        return False
-    due_ms = job.pending.next_due_ms()
-    return job.pending.ready_count() > 0 or (due_ms is not None and due_ms <= now_ms)
-
-
-def _next_ordinal(job: JobRecord) -> int:
-    return next(iter(job.pending.ready()), NONE)
+def _due_ordinals(job: JobRecord, now_ms: int) -> list[int]:
+    """Return the pending allocations that are not in their restart backoff."""
+    overdue = (ordinal for ordinal in job.pending.in_backoff() if job.pending.due_ms(ordinal) <= now_ms)
+    return [*job.pending.ready(), *overdue]
 
 
 def _usable_nodes(
-    state: FSM, job: JobRecord, reachable: Collection[str], holds: HoldModel, affinity: AffinityModel
+    state: FSM,
+    job: JobRecord,
+    ordinals: Sequence[int],
+    reachable: Collection[str],
+    holds: HoldModel,
+    affinity: AffinityModel,
 ) -> list[str]:
-    """Return the nodes on which the job's next allocation fits, and from which no hold keeps it."""
-    nodes, ordinal = state.store.nodes, _next_ordinal(job)
+    """Return the nodes on which the first of these allocations fits, and from which no hold keeps it."""
+    nodes, ordinal = state.store.nodes, next(iter(ordinals), NONE)
     held = holds.slots_held_against(job, ordinal)
     # An allocation keeps its anti-affinity between two attempts.
     restarts = holds.restarts_against(job, ordinal)
@@ -84,23 +83,23 @@ def _usable_nodes(
     return [
         node
         for node in sorted(reachable)
-        if _fits(state, job, node)
+        if _fits(state, job, ordinals, node)
         and nodes.slot_of[node] not in held
         and not affinity.anti_affinity_violation(job.id, node, returning)
     ]
 
 
-def _fits(state: FSM, job: JobRecord, node: str) -> bool:
+def _fits(state: FSM, job: JobRecord, ordinals: Sequence[int], node: str) -> bool:
     """Return whether a node could run one more allocation of a job, apart from holds and affinity."""
     store, entry = state.store, state.registration(node)
     if entry is None or not entry.is_schedulable or not suits(job, entry, permanently=True):
         return False
     slot = store.nodes.slot_of[node]
     pinned_ordinal = job.ordinal_on.get(slot)
-    if pinned_ordinal is not None and pinned_ordinal not in job.pending.ready():  # a system job has one copy per node
+    if pinned_ordinal is not None and pinned_ordinal not in ordinals:  # a system job has one copy per node
         return False
     if has_local_volumes(job.spec.workload.task):
-        rules = (store.volumes.rule(claims_of(job.spec.workload, ordinal)) for ordinal in job.pending.ready())
+        rules = (store.volumes.rule(claims_of(job.spec.workload, ordinal)) for ordinal in ordinals)
         if all(rule.objection(node) for rule in rules):
             return False
     if slot in state.excluded_nodes(job):  # the job keeps failing there

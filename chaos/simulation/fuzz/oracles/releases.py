@@ -90,6 +90,8 @@ def _check_stops(history: History, service: Service) -> Iterator[Failure]:
         }
         files = [version.file for version in service.versions_during(at_s - ORDER_S, at_s)]
         floor = min(history.replicas(file) - history.unavailable_max(file) for file in files)
+        if copy.file["kind"] == "system":  # it has no copy to keep on a node that takes none
+            floor -= sum(history.is_disturbed(node, at_s, at_s) for node in history.nodes_for(copy.file))
         problem = f"stopping {copy} at {at_s:.1f} s left {len(left)} good, ready copies"
         if len(left) < _scaled_down_to(service, at_s):
             yield Failure(SCALE_DOWN, f"{problem} after a scale-down to {files[-1]['replicas']}")
@@ -105,8 +107,7 @@ def _was_given_up(history: History, service: Service, copy: Copy) -> bool:
         return False
     # A gang that loses one member is stopped as a whole.
     nodes = list(history.silent) if copy.file.get("gang") else [copy.node]
-    events = [*(history.silent[node] + history.drained[node] + history.claimed[node] for node in nodes)]
-    if any(period.overlaps(known_s, at_s) for periods in events for period in periods):
+    if any(history.is_disturbed(node, known_s, at_s) for node in nodes):
         return False
     if any(other.allocation == copy.allocation for other in service.running(at_s)):  # a lost node's duplicate
         return False
@@ -205,8 +206,9 @@ def _check_return(history: History, service: Service, ready: Collection[Copy]) -
         replicas = min(history.replicas(earlier) for earlier in files if works(earlier))
     else:
         replicas = history.replicas(file)
-    if "podManagementPolicy" in file:  # added replicas wait for a broken one before them
-        replicas = min(map(history.replicas, files))
+    if "podManagementPolicy" in file:  # replicas that have not started wait for a broken one before them
+        started = {copy.allocation for copy in service.copies if works(copy.file)}
+        replicas = min(len(started), *map(history.replicas, files))
     if "affinity" in file:
         replicas = min(replicas, len(history.nodes_for(service.versions[0].file)))
     # Copies that an earlier and larger `maxUnavailable` has cost do not come back by themselves.
@@ -273,7 +275,8 @@ def _check_success(history: History, service: Service) -> Iterator[Failure]:
     """Check that a rollout which leaves a system job without a node does not count as finished."""
     for version in service.versions[1:]:
         is_done = any(version.period.start_s <= at_s < version.period.end_s for at_s in service.done_s)
-        if is_done and not history.replicas(version.file):
+        had_copies = bool(service.running(version.period.start_s))
+        if is_done and had_copies and not history.replicas(version.file):
             yield Failure(FINISH, f"release {release_of(version.file)} of {service.name} finished without any node")
 
 
@@ -286,5 +289,9 @@ def _check_status(history: History, service: Service, samples: Iterable[StatusSa
         start_s = at_s - OUTAGE_S
         if start_s < service.versions[0].period.start_s or qualified_name(service.name) in named:
             continue
+        if all(history.is_silent(node, start_s) or history.is_silent(node, at_s) for node in history.silent):
+            continue  # after a partition, a replica may load a snapshot, and then starts to count again
+        if not all(history.replicas(version.file) for version in service.versions_during(start_s, at_s)):
+            continue  # a system job that selects no node wants no copy
         if not any(copy.was_ever_ready(history.known_since_s(copy.node, start_s), at_s) for copy in service.copies):
             yield Failure(STATUS, f"at {at_s:.1f} s, status omits {service.name}, down for over {OUTAGE_S:g} s")

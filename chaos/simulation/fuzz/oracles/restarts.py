@@ -69,16 +69,17 @@ def check_restarts(state: FSM, *, check_backoff: bool = True) -> str:
         for ordinal in range(min(record.replicas, record.admitted)):  # `oracles.progress` checks the others
             if not record.wants(ordinal):  # a gap, or a system job's node is gone; other checks cover the rest
                 continue
-            history, complete = _history(state, record, ordinal)
+            own = state.store.revisions.record(record, ordinal)
+            history, complete = _history(state, own, ordinal)
             if history and (
-                problem := _check_history(record, ordinal, history, complete=complete, check_backoff=check_backoff)
+                problem := _check_history(own, ordinal, history, complete=complete, check_backoff=check_backoff)
             ):
                 return f"{record.allocation(ordinal)} {problem}"
     return ""
 
 
 def _history(state: FSM, record: JobRecord, ordinal: int) -> tuple[list[AttemptRecord], bool]:
-    """Return the attempts of the current revision and run, oldest first, and whether the list is complete.
+    """Return the attempts of the record's revision and run, oldest first, and whether the list is complete.
 
     The list begins at the newest adopted attempt, if there is one. That is an attempt which was placed without a
     quorum and merged later, so its predecessors are unknown.

@@ -5,8 +5,9 @@ content from the plan. The processes come from the simulated kernels.
 
 - A submission creates a revision from its job file, and a restart from the current one. Both pin the config map.
 - A rollback returns to an earlier revision with its pins. It keeps the replica count. Scaling changes no revision.
-- An attempt runs the revision that was current when it was placed: first the init containers, then the main process.
-- With `OnDelete`, only a restart replaces attempts, and a successor on the same node may keep an earlier revision.
+- An attempt runs one revision: first the init containers, then the main process. That is the current revision, unless
+  its placement names an earlier one. `oracles.releases` judges whether that choice was right.
+- With `OnDelete`, only a restart replaces attempts.
 """
 
 from __future__ import annotations
@@ -85,14 +86,11 @@ def check_revisions(
     configs = _config_values(trace)
     for job in jobs:
         changes = _changes(trace, job)
-        revisions = _revisions(changes, calls, configs)
+        revisions, by_version = _revisions(changes, calls, configs)
         ran = {key: processes for key, processes in attempts.items() if _job(key[1]) == job}
-        # With `OnDelete`, an attempt that follows another on the same node may keep the old revision.
-        if any(revision.is_on_delete for revision in revisions):
-            successors = _successors_on_same_node(trace, job)
-            ran = {key: processes for key, processes in ran.items() if key not in successors}
+        earlier = {key: by_version.get(version, UNKNOWN) for key, version in _earlier_versions(trace, job).items()}
         problems = (
-            *_check_attempts(revisions, ran, wiped),
+            *_check_attempts(revisions, earlier, ran, wiped),
             *_check_settled(revisions, settled, job),
             *_check_replaced_once(changes),
             *_check_replicas(changes, calls),
@@ -102,11 +100,10 @@ def check_revisions(
     return []
 
 
-def _successors_on_same_node(trace: Trace, job: str) -> set[tuple[str, str, int]]:
-    """Return (node, allocation, epoch) for the attempts on a node on which their allocation has run before."""
-    binds = (event for event in trace.kind("place") if event.get("do") == "bind" and event.text("job") == job)
-    placed = sorted({(event.text("node"), event.text("allocation"), event.number("epoch")) for event in binds})
-    return {after for before, after in pairwise(placed) if before[:2] == after[:2]}
+def _earlier_versions(trace: Trace, job: str) -> dict[tuple[str, int], int]:
+    """Return by (allocation, epoch) the version of each attempt that was placed with an earlier revision."""
+    binds = (event for event in trace.kind("place") if event.has("earlier_version") and event.text("job") == job)
+    return {(event.text("allocation"), event.number("epoch")): event.number("earlier_version") for event in binds}
 
 
 def _changes(trace: Trace, job: str) -> list[Event]:
@@ -134,8 +131,8 @@ def _config_values(trace: Trace) -> dict[int, str | None]:
 
 def _revisions(
     changes: Iterable[Event], calls: Mapping[str, Call], configs: Mapping[int, str | None]
-) -> list[Revision]:
-    """Replay a job's committed changes, and return its revisions in order."""
+) -> tuple[list[Revision], dict[int, Revision]]:
+    """Replay a job's committed changes, and return its revisions: in order, and by version."""
     revisions = [UNKNOWN]
     by_version: dict[int, Revision] = {}
     for event in changes:
@@ -155,7 +152,7 @@ def _revisions(
                 revisions.append(replace(target, index=index, cause=call.kind))
         if event.k == "job" or event.has("back_to"):
             by_version[version] = revisions[-1]
-    return revisions
+    return revisions, by_version
 
 
 def _previous(revisions: Sequence[Revision]) -> Revision:
@@ -168,11 +165,15 @@ def _current(revisions: Sequence[Revision], index: int) -> Revision:
 
 
 def _check_attempts(
-    revisions: Sequence[Revision], attempts: Mapping[tuple[str, str, int], Sequence[Workload]], wiped: Collection[str]
+    revisions: Sequence[Revision],
+    earlier: Mapping[tuple[str, int], Revision],
+    attempts: Mapping[tuple[str, str, int], Sequence[Workload]],
+    wiped: Collection[str],
 ) -> Iterator[str]:
     digests: dict[tuple[int, str], str] = {}
     for (node, allocation, epoch), processes in attempts.items():
-        revision, attempt = _current(revisions, epoch), f"{allocation} of epoch {epoch}"
+        revision = earlier.get((allocation, epoch)) or _current(revisions, epoch)
+        attempt = f"{allocation} of epoch {epoch}"
         if revision.file is None or node in wiped:
             continue
         if processes[0].is_pod:

@@ -75,6 +75,8 @@ class Job:
     was_available: bool = False
     revised_s: float = 0.0
     attempts: list[Attempt] = field(default_factory=list)
+    files: dict[int, File] = field(default_factory=dict)
+    """By version."""
 
     @property
     def priority(self) -> int:
@@ -109,7 +111,7 @@ class Job:
 
 @dataclass(eq=False)
 class Attempt:
-    """One placement. `file` is the job's at that time. `has_begun` and `is_running` come from the kernel."""
+    """One placement. `file` is that of its revision. `has_begun` and `is_running` come from the kernel."""
 
     job: Job
     file: File
@@ -195,6 +197,7 @@ class ClusterModel:
                 _revise(job, event)
         elif event.text("outcome") == "restarted":
             _revise(job, event)
+        job.files[event.number("version")] = job.file
 
     def _rolled(self, job: Job, event: Event) -> None:
         if event.has("back_to"):
@@ -210,6 +213,9 @@ class ClusterModel:
             attempt = Attempt(job, job.file, allocation, epoch, event.text("node"), millicores, event)
             if not job.wants(allocation):
                 attempt.causes.add(Cause.UNWANTED)
+            if event.has("earlier_version"):  # the rollout has yet to replace it
+                attempt.file = job.files.get(event.number("earlier_version"), {})
+                attempt.causes.add(Cause.UPDATED)
             source = self.attempts.get((allocation, event.number("migrates")))
             if source is not None:  # a destination runs the revision of its source
                 attempt.file = source.file

@@ -39,7 +39,7 @@ def submit(at_ms, release, command, **fields):
         "strategy": ONE_AT_A_TIME,
         **fields,
     }
-    return Call(at_ms, "submit", "web", f"submit.{at_ms}", "n1", job=file)
+    return Call(at_ms, "submit", file["name"], f"submit.{at_ms}", "n1", job=file)
 
 
 def scale(replicas):
