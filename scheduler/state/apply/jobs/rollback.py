@@ -37,9 +37,19 @@ def is_automatic(job: JobRecord) -> bool:
 
 
 def last_stable(store: StateStore, job: JobRecord) -> Revision | None:
-    """Return the newest earlier revision that was stable, unless it is of another kind of job."""
-    stable = [revision for revision in store.jobs.revisions.get(job.number) or () if revision.stable]
+    """Return the newest earlier revision that was stable, unless it is of another kind of job.
+
+    If none ever was, as when a node was down, the first one that still has a ready allocation is the best there is.
+    """
+    revisions = store.jobs.revisions.get(job.number) or ()
+    stable = [revision for revision in revisions if revision.stable]
+    stable = stable or [revision for revision in revisions if _is_serving(store, job, revision)][:1]
     return stable[-1] if stable and stable[-1].spec.full_kind == job.spec.full_kind else None
+
+
+def _is_serving(store: StateStore, job: JobRecord, revision: Revision) -> bool:
+    is_service = revision.spec.workload.kind != "batch"
+    return is_service and bool(store.attempts.ready_since_ms(rows_of(store, job, revision)).any())
 
 
 def is_at_fault(store: StateStore, job: JobRecord, unready: Sequence[int], now_ms: int) -> bool:
@@ -114,11 +124,7 @@ def rollback_target(store: StateStore, job: JobRecord) -> Revision | None:
     ]
     # The checks are expensive, and are repeated for as long as a rollout is stalled. So they come last.
     usable = [revision for revision in revisions if revision.stable and _could_run(store, job, revision)] or [
-        revision
-        for revision in revisions
-        if revision.spec.workload.kind != "batch"
-        and store.attempts.ready_since_ms(rows_of(store, job, revision)).any()
-        and _could_run(store, job, revision)
+        revision for revision in revisions if _is_serving(store, job, revision) and _could_run(store, job, revision)
     ]
     if not job.status.restarted:
         usable = [revision for revision in usable if revision.spec.runtime_spec() != job.spec.runtime_spec()]

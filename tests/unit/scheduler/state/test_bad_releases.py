@@ -404,3 +404,22 @@ def test_merge_advances_an_allocation_only_for_a_copy_that_works(is_ready: bool)
     side.merge()
     revisions = [allocation.revision for allocation in job_detail(cluster.state, WEB).allocations]
     assert revisions == [2, 1, 2 if is_ready else 1]
+
+
+def test_first_revision_is_stable_although_its_probes_fail_during_the_update() -> None:
+    cluster = Cluster(replicas=1, strategy=ROLLS_BACK)
+    cluster.unready.add("1")
+    cluster.settle(seconds=2)
+    cluster.release("bad")
+    cluster.unready.remove("1")
+    cluster.settle(seconds=2 * DEADLINE_S)
+    assert cluster.serving() == {"1": 1}
+
+
+def test_added_replicas_run_the_revision_that_serves_if_none_was_ever_stable() -> None:
+    cluster = Cluster(replicas=3, strategy={"rollingUpdate": {"maxUnavailable": 2}}, on_disconnect="keep")
+    lose_node(cluster)
+    cluster.release("bad")
+    cluster.scale(5)
+    cluster.settle(seconds=5)
+    assert cluster.serving() == {"1": 3}
