@@ -46,6 +46,8 @@ class Fleet(Struct, frozen=True, eq=False):
     """An update may not replace the allocation now, because the service is ordered or its state is not known."""
     revisions: NDArray[np.int64] | None = None
     """The first version of the allocation's revision."""
+    unstarted: int = 0
+    """How many new allocations of an ordered service wait for earlier ones. They say nothing about their revision."""
 
 
 class Step(Struct, frozen=True):
@@ -141,7 +143,7 @@ def next_step(
     outdated = _first(old & (began_ms > 0 and phase is not Phase.CANARY), order, canaries_left)
     budget = update.unavailable_max - (count - _count(ready)) if update.is_rolling else count
     rolled = outdated if fleet.held is None else outdated & ~fleet.held
-    spare = budget + _count(old & ~ready)  # what the new allocations leave of the budget
+    spare = budget + _count(old & ~ready) + fleet.unstarted  # what the new allocations leave of the budget
     rolled = _first(rolled, order, spare)
     if spare >= 0:  # otherwise an old surge allocation stands in for one of them, even if it is failing just now
         rolled |= fleet.old & ~replica & ~ready

@@ -423,3 +423,12 @@ def test_added_replicas_run_the_revision_that_serves_if_none_was_ever_stable() -
     cluster.scale(5)
     cluster.settle(seconds=5)
     assert cluster.serving() == {"1": 3}
+
+
+def test_fix_reaches_an_ordered_service_whose_added_replicas_have_not_started() -> None:
+    cluster = Cluster(replicas=1, podManagementPolicy="OrderedReady")
+    cluster.release("bad")
+    cluster.scale(4)
+    cluster.release("1", replicas=4)
+    cluster.settle(seconds=30)
+    assert cluster.serving() == {"1": 4}
