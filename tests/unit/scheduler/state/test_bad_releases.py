@@ -432,3 +432,13 @@ def test_fix_reaches_an_ordered_service_whose_added_replicas_have_not_started() 
     cluster.release("1", replicas=4)
     cluster.settle(seconds=30)
     assert cluster.serving() == {"1": 4}
+
+
+def test_canary_waits_for_its_promotion_when_a_scale_down_removes_the_old_copies() -> None:
+    cluster = Cluster(gang=True, strategy=ONE_AT_A_TIME | {"canary": 2})
+    cluster.release("2")
+    cluster.scale(2)
+    cluster.settle(seconds=5)
+    cluster.scale(5)
+    cluster.settle(seconds=10)
+    assert cluster.serving() == {"1": 3, "2": 2}
