@@ -1201,7 +1201,10 @@ class SchedulingCycle:
     def _unplaced(self, job: JobRecord, among: Iterable[int] | None = None) -> Iterator[tuple[AttemptKey, int]]:
         """Yield (key, ordinal) for the revision's ready allocations that are neither in flight nor skipped."""
         in_flight = self._planner.tracker.of(job.id)
-        for ordinal in self._state.store.revisions.among(job, job.pending.ready() if among is None else among):
+        ordinals = job.pending.ready() if among is None else among
+        if job.rollout.surge:  # one that took the last place would wait for ever for the replica that it keeps out
+            ordinals = sorted(ordinals)
+        for ordinal in self._state.store.revisions.among(job, ordinals):
             if ordinal not in in_flight and (not self._heirs or ordinal in self._heirs):
                 key = job.allocation(ordinal), next_attempt(job, self._state.store.attempts, ordinal)
                 if key not in self._skip:
