@@ -147,7 +147,9 @@ def next_step(
     rolled = _first(rolled, order, spare)
     if spare >= 0:  # otherwise an old surge allocation stands in for one of them, even if it is failing just now
         rolled |= fleet.old & ~replica & ~ready
-    rolled = _within_budget(rolled & (began_ms > 0 and phase is Phase.ROLLING), ready, budget)
+    # A rollout may have stalled on a node that has since returned. If its revision works, it still repairs old copies.
+    repairs = ~ready & (phase is Phase.STALLED and has_ready_new)
+    rolled = _within_budget(rolled & (repairs | (began_ms > 0 and phase is Phase.ROLLING)), ready, budget)
 
     # Choose the allocations that leave draining nodes (`moved`), with the budget that the update has left.
     moved = _within_budget(fleet.leaving & ~rolled, ready, budget - _count(rolled & ready))

@@ -442,3 +442,18 @@ def test_canary_waits_for_its_promotion_when_a_scale_down_removes_the_old_copies
     cluster.scale(5)
     cluster.settle(seconds=10)
     assert cluster.serving() == {"1": 3, "2": 2}
+
+
+def test_rollback_that_stalls_on_lost_nodes_goes_on_when_they_return() -> None:
+    cluster = Cluster(on_disconnect="keep")
+    cluster.release("bad")
+    good = [one for one in job_detail(cluster.state, WEB).allocations if one.ready]
+    nodes = list(dict.fromkeys(one.node for one in good if one.node is not None))
+    for node in nodes:
+        cluster.lose(node)
+    cluster.release("1")
+    cluster.settle(seconds=2 * DEADLINE_S)
+    for node in nodes:
+        cluster.register(node)
+    cluster.settle(seconds=15)
+    assert cluster.serving() == {"1": 3}
