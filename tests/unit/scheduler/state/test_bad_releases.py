@@ -457,3 +457,10 @@ def test_rollback_that_stalls_on_lost_nodes_goes_on_when_they_return() -> None:
         cluster.register(node)
     cluster.settle(seconds=15)
     assert cluster.serving() == {"1": 3}
+
+
+def test_fix_starts_all_members_of_a_gang_that_was_never_placed() -> None:
+    cluster = Cluster(gang=True, nodeSelector={"zone": "nowhere"})
+    assert cluster.submit(cluster.file("2", nodeSelector={})).ok
+    cluster.nodes_act()
+    assert cluster.serving() == {"2": 3}
