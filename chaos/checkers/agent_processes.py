@@ -346,6 +346,8 @@ def _stop_targets(event: Event) -> Iterator[str]:
         case "roll":
             if event.get("phase") in ("run", "run-failed", "run-complete"):  # a cron run replaces the previous run
                 yield f"job {event.text('job')}"
+            if event.has("back_to"):  # like a submission, it may remove surge allocations
+                yield f"job {event.text('job')}"
             for ordinal in event.sequence("replaced"):  # a rollback can come long after any submission
                 yield f"allocation {event.text('job')}.{ordinal}"
         case "node":

@@ -8,6 +8,7 @@ from scheduler.model.lifecycle import Phase
 from scheduler.model.rollout import Step
 from scheduler.state.apply.jobs import rollback
 from scheduler.state.apply.jobs.deployment import step_of
+from scheduler.state.apply.jobs.system_jobs import selected_nodes
 from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import NONE
 from scheduler.state.tables.jobs import JobRecord
@@ -24,7 +25,7 @@ def describe_wait(store: StateStore, job: JobRecord, now_ms: int) -> str:
     step = step_of(store, job, now_ms)
     if step.phase is Phase.CANARY:
         return f"its rollout waits for `skerry job promote {job.id}`"
-    if step.phase is Phase.DONE or step.stop:
+    if step.phase is Phase.DONE or step.stop or not job.desired:
         return ""
     cause = _cause(store, job, step)
     if step.phase is not Phase.STALLED:
@@ -32,7 +33,7 @@ def describe_wait(store: StateStore, job: JobRecord, now_ms: int) -> str:
     stalled = f"its rollout has stalled at {step.updated} of {job.desired}{cause and ': '}{cause}"
     if rollback.is_automatic(job) and not job.rollout.failing_ms:
         return f"{stalled}, which is not the revision's fault, so it is not rolled back"
-    return stalled
+    return f"{stalled} (submit a fix, or roll back)"
 
 
 def revisions_by_allocation(store: StateStore, job: JobRecord) -> dict[str, int]:
@@ -58,8 +59,11 @@ def _cause(store: StateStore, job: JobRecord, step: Step) -> str:
 
 def _condition(store: StateStore, job: JobRecord, ordinal: int) -> str:
     attempts, row = store.attempts, job.newest_row(ordinal)
+    if job.pending.is_ready(ordinal) and not selected_nodes(store, store.revisions.record(job, ordinal).spec).any():
+        return "has a pool, nodeSelector or node affinity that matches no node"
     if job.pending.is_ready(ordinal):
-        return "waits for a node"
+        is_trial = job.rollout.on_trial and not job.is_replica(ordinal)
+        return "waits for a node" + ", to try the revision after a scale-down" * is_trial
     if row == NONE:
         return "waits for its turn"
     if attempts.lost_index[row]:

@@ -147,9 +147,9 @@ def next_step(
     rolled = _first(rolled, order, spare)
     if spare >= 0:  # otherwise an old surge allocation stands in for one of them, even if it is failing just now
         rolled |= fleet.old & ~replica & ~ready
-    # A rollout may have stalled on a node that has since returned. If its revision works, it still repairs old copies.
-    repairs = ~ready & (phase is Phase.STALLED and has_ready_new)
-    rolled = _within_budget(rolled & (repairs | (began_ms > 0 and phase is Phase.ROLLING)), ready, budget)
+    # A rollout may have stalled on a node that has since returned. If its revision works, only the budget limits it.
+    goes_on = began_ms > 0 and (phase is Phase.ROLLING or (phase is Phase.STALLED and has_ready_new))
+    rolled = _within_budget(rolled & goes_on, ready, budget)
 
     # Choose the allocations that leave draining nodes (`moved`), with the budget that the update has left.
     moved = _within_budget(fleet.leaving & ~rolled, ready, budget - _count(rolled & ready))
@@ -230,7 +230,10 @@ def _worst_first(fleet: Fleet, ready: NDArray[np.bool_]) -> NDArray[np.intp]:
     A fix then replaces the copies of the broken revision, and not those of the stable one that fail at the same time.
     """
     revisions = 1 if fleet.revisions is None else fleet.revisions
-    return np.argsort(np.where(ready, 0, -revisions), kind="stable")
+    rank = np.where(ready, 0, -revisions)
+    if fleet.held is not None:  # so that a held allocation is not chosen as the canary
+        rank[fleet.held & ~ready] = 1
+    return np.argsort(rank, kind="stable")
 
 
 def _first(wanted: NDArray[np.bool_], order: NDArray[np.intp], limit: int) -> NDArray[np.bool_]:

@@ -1202,7 +1202,8 @@ class SchedulingCycle:
         """Yield (key, ordinal) for the revision's ready allocations that are neither in flight nor skipped."""
         in_flight = self._planner.tracker.of(job.id)
         ordinals = job.pending.ready() if among is None else among
-        if job.rollout.surge:  # one that took the last place would wait for ever for the replica that it keeps out
+        if job.rollout.surge and among is None:
+            # Replicas come first. A surge allocation in the last place would wait for the replica that it keeps out.
             ordinals = sorted(ordinals)
         for ordinal in self._state.store.revisions.among(job, ordinals):
             if ordinal not in in_flight and (not self._heirs or ordinal in self._heirs):

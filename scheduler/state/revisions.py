@@ -38,7 +38,11 @@ class AllocationRevisions(Struct, frozen=True):
         if ordinal < len(job.revisions) and (revision := job.revisions.item(ordinal)):
             return revision
         row = job.newest_row(ordinal)
-        if row == NONE or self.attempts.stop_index[row] or self.attempts.is_abandoned(row):
+        if row == NONE:
+            return job.revision_start
+        # This is `OnDelete`, or a rollout from an older backup, whose allocations have no entries yet.
+        is_deleted = self.attempts.stop_index[row] or self.attempts.is_abandoned(row)
+        if is_deleted and not job.rollout.is_active:
             return job.revision_start
         return self.jobs.revision_start_of(job, self.attempts.version[row])
 
@@ -52,6 +56,7 @@ class AllocationRevisions(Struct, frozen=True):
         rows = job.newest[ordinals[unassigned]]
         unassigned, rows = unassigned[rows != NONE], rows[rows != NONE]
         keeps = (self.attempts.stop_index.gather(rows) == 0) & ~self.attempts.are_abandoned(rows)
+        keeps |= job.rollout.is_active
         revisions[unassigned[keeps]] = self.of_attempts(job, rows[keeps])
         return revisions
 

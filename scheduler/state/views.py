@@ -176,6 +176,8 @@ def _drain_reason(store: StateStore, job: JobRecord) -> str:
     if job.is_system:
         return "system jobs stop after all other allocations"
     now, unavailable_max = store.budgets.status(job), job.spec.update.unavailable_max
+    if job.rollout.is_active and now.available < job.desired + job.rollout.surge:
+        return f"its rollout has allocations that are not ready; see `skerry explain {job.id}`"
     if job.rollout.surge:
         return "it moves once its surge allocations are ready"
     if now.needed and not now.allowed:

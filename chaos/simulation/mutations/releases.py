@@ -6,12 +6,12 @@ from collections.abc import Sequence
 
 import numpy as np
 from msgspec.structs import replace
-from scheduler.state.revisions import AllocationRevisions
 
 from chaos.simulation.mutations.registry import mutation
 from scheduler.model.rollout import Fleet
 from scheduler.state.apply.jobs.deployment import _fleet
 from scheduler.state.pages import Int64s
+from scheduler.state.revisions import AllocationRevisions
 from scheduler.state.store import StateStore
 from scheduler.state.tables.jobs import JobRecord
 

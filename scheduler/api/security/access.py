@@ -67,14 +67,15 @@ def check_workload(caller: Caller, workload: Workload) -> None:
 def check_existing_job(caller: Caller, store: StateStore, key: str) -> None:
     """Raise Forbidden unless the caller has every permission that the job uses, if it exists.
 
-    Earlier revisions that an allocation or a live attempt has count too, because a rollout may not have finished.
+    Earlier revisions count too if they still run, or can be started again without a change to the job file.
     """
     if _WORKLOAD_PERMISSIONS.issubset(caller.permissions) or (job := store.jobs.get(key)) is None:
         return
     check_workload(caller, job.spec.workload)
     revisions, attempts = all_revisions(store, job), store.attempts
-    for used in store.revisions.in_use(job):
-        check_workload(caller, store.jobs.spec_of(job, used).workload)
+    in_use = [store.jobs.spec_of(job, used) for used in store.revisions.in_use(job)]
+    for spec in (*store.jobs.active_specs(job), *in_use):
+        check_workload(caller, spec.workload)
     for slot in job.per_node:
         node = store.nodes.entries[slot]
         versions = {attempts.version[row] for row in store.nodes.rows[slot] if attempts.job[row] == job.number}

@@ -155,7 +155,7 @@ class RolloutProgress(Struct, frozen=True, gc=False, array_like=True):
     failing_ms: int = 0
     """Since when allocations of the new revision fail to run or to fit through its own fault, or 0."""
     on_trial: bool = False
-    """A scale-down has removed new allocations that were not ready. See `scheduler.model.rollout.on_trial`."""
+    """A scale-down has removed new allocations that were unproven. See `scheduler.model.rollout.on_trial`."""
 
 
 class PeriodicRuns(Struct, frozen=True, gc=False, array_like=True):

@@ -128,7 +128,7 @@ async def wait_for_job(
 
     Raises:
         NotPlaced, NotComplete: The wait timed out.
-        JobFailed: The job failed, is crash-looping, was stopped, or its new revision stalled and was rolled back.
+        JobFailed: The job failed, is crash-looping, was stopped, or its new revision was rolled back or replaced.
     """
     accepted = format_acceptance(response, "accepted")
     progress(f"job {response.job} {accepted}; waiting for it")
@@ -173,6 +173,9 @@ async def _check_outcome(client: Client, current: JobDetail, response: JobWriteR
         with_all_allocations = await client.jobs.get(response.job) if current.next_token else current
         raise _failure(with_all_allocations, response)
     if rules.kind == "system" and not current.replicas and current.reason:  # no node is eligible
+        if response.outcome == "replaced":
+            message = f"version {response.version} of job {response.job} runs nowhere: {current.reason}"
+            raise JobFailed(message, hint=f"correct the job file, or run `skerry job rollback {response.job}`")
         progress(f"warning: {current.reason}")
     if response.state == "stopped":
         raise JobFailed(f"job {response.job} was stopped meanwhile", hint=f"see `skerry job show {response.job}`")
@@ -182,6 +185,12 @@ async def _check_outcome(client: Client, current: JobDetail, response: JobWriteR
         if response.version in [revision.rolled_back_from for revision in revisions]:
             raise JobFailed(
                 f"version {response.version} of job {response.job} stalled and was rolled back",
+                hint=f"see `skerry job history {response.job}`",
+            )
+        submitted = next((revision for revision in revisions if revision.version <= response.version), None)
+        if revisions[0].version > response.version and not (submitted and submitted.stable):
+            raise JobFailed(
+                f"version {response.version} of job {response.job} was replaced before it had finished its rollout",
                 hint=f"see `skerry job history {response.job}`",
             )
 

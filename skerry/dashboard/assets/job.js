@@ -191,7 +191,7 @@ function rolloutCard(state, job) {
   const { phase, revision, updated, ready, reason } = job.rollout ?? {};
   if (!PHASES[phase]) return null;
   return card(
-    `Rollout of version ${revision}`,
+    `Rollout of revision ${revision}`,
     [badge(phase), phase === 'canary' && promoteButton(state, job)],
     facts({
       'Updated or updating': meter(updated, job.replicas, amount),
@@ -202,7 +202,7 @@ function rolloutCard(state, job) {
       PHASES[phase],
       job.auto_rollback && phase === 'rolling' && ' If the revision does not come up, it is rolled back.',
     ),
-    phase !== 'canary' && reason && h('p.soft', reason),
+    phase !== 'canary' && reason && h('p.text.soft', `${reason[0].toUpperCase()}${reason.slice(1)}.`),
   );
 }
 

@@ -374,6 +374,9 @@ def test_live_drain_that_does_not_wait_for_its_last_migration_is_caught() -> Non
 def test_rollout_that_trusts_the_wall_clock_is_caught_when_the_clock_steps_back() -> None:
     strategy = {"rollingUpdate": {"maxUnavailable": 1, "maxSurge": 0}}
     job = job_file("live-replace") | {"kind": "service", "replicas": 4, "strategy": strategy}
+    # Replacing seemingly unready copies is limited too, so the bug shows only if the budget is already used up.
+    job["nodeSelector"] = {"skerry/node": "a1"}
+    job["resources"] = {"requests": {"cpu": "600m", "memory": "16Mi"}}
     load = (
         Call(3_000, "submit", job["name"], "r.1", "n1", job=job),
         Call(8_000, "submit", job["name"], "r.2", "n1", job=job | {"env": {"A": "b"}}),

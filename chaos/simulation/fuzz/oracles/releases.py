@@ -38,7 +38,7 @@ StatusSample = tuple[float, Collection[str]]
 
 def check_run(history: History, samples: Iterable[StatusSample]) -> list[Failure]:
     """Return the first violation of each rule that must hold at every moment."""
-    failures = []
+    failures: list[Failure] = []
     for service in history.services.values():
         failures += _check_placements(history, service)
         failures += _check_stops(history, service)
@@ -51,7 +51,7 @@ def check_run(history: History, samples: Iterable[StatusSample]) -> list[Failure
 
 def check_end(history: History, now_s: float) -> list[Failure]:
     """Return the first violation of each rule that must come to hold once all faults and failed probes have ended."""
-    failures = []
+    failures: list[Failure] = []
     for service in history.services.values():
         ready = [copy for copy in service.running(now_s) if copy.was_always_ready(now_s - REPORT_S, now_s)]
         failures += _check_return(history, service, ready)
@@ -202,15 +202,17 @@ def _check_return(history: History, service: Service, ready: Collection[Copy]) -
     if not works(service.versions[0].file) or _strategy_type(file) != "RollingUpdate":
         return
     files = [version.file for version in service.versions]
-    if not works(file) and file["strategy"].get("auto_rollback"):  # a system job gets its nodes back
-        replicas = min(history.replicas(earlier) for earlier in files if works(earlier))
-    else:
-        replicas = history.replicas(file)
+    replicas = history.replicas(file)
+    if file["kind"] == "system" and not works(file):
+        # It has good copies only where a working release may run. A rollback gives it those nodes back.
+        working = [history.nodes_for(earlier) for earlier in files if works(earlier)]
+        selected = working if file["strategy"].get("auto_rollback") else [*working, history.nodes_for(file)]
+        replicas = sum(all(node in nodes for nodes in selected) for node in working[0])
     if "podManagementPolicy" in file:  # replicas that have not started wait for a broken one before them
         started = {copy.allocation for copy in service.copies if works(copy.file)}
         replicas = min(len(started), *map(history.replicas, files))
     if "affinity" in file:
-        replicas = min(replicas, len(history.nodes_for(service.versions[0].file)))
+        replicas = min(replicas, len(history.nodes_for(files[0])))
     # Copies that an earlier and larger `maxUnavailable` has cost do not come back by themselves.
     floor = replicas - max(map(history.unavailable_max, files))
     if _is_tied(file):

@@ -51,7 +51,8 @@ class MishapWorkload:
         """Run until the services have recovered from the plan's last event, or have had the time to."""
         plan, loop = self._plan, asyncio.get_running_loop()
         start_s = loop.time()
-        ends_ms = [event.at_ms + event.for_ms for event in (*plan.mishaps, *plan.faults)]
+        ends_ms = [mishap.at_ms + mishap.for_ms for mishap in plan.mishaps]
+        ends_ms += [fault.at_ms + fault.for_ms for fault in plan.faults]
         end_s = start_s + max([plan.load[-1].at_ms, *ends_ms]) / 1000 + AFTERMATH_S
         async with asyncio.TaskGroup() as group:
             reading = group.create_task(self._read_status())

@@ -26,7 +26,7 @@ TOO_LARGE: Final = "64"
 NO_ZONE: Final = "nowhere"
 JOBS: Final = 8
 FIRST_RELEASE_MS: Final = 7_000
-"""The first revisions are stable by this time."""
+"""The first revisions are ready by this time."""
 LAST_EVENT_MS: Final = 20_000
 DEADLINE_S: Final = 6
 STALLED_MS: Final = 1_000 * DEADLINE_S + 1_500
@@ -118,7 +118,7 @@ class ReleaseLoad:
         first = self._first_file(name)
         file = self._broken(first) if rng.random() < 0.08 else first
         self._call(START_MS, "submit", name, job=file)
-        first_step_ms = FIRST_RELEASE_MS + rng.randrange(2_000)
+        first_step_ms = FIRST_RELEASE_MS + 1_000 * first.get("minReadySeconds", 0) + rng.randrange(2_000)
         at_ms, version = first_step_ms, 1
         step = rng.choice(("break", "break", "break", "break", "release", "release", "unready"))
         while at_ms < LAST_EVENT_MS:

@@ -16,6 +16,7 @@ from scheduler.model.provisional import AVAILABLE_REPLICAS_MAX
 from scheduler.model.types import GANG_MAX, AllocationState, ExitReason, ResolvedJob
 from scheduler.state.apply.jobs import isolation
 from scheduler.state.apply.jobs.history import all_revisions, growth, rows_of
+from scheduler.state.apply.jobs.system_jobs import selected_nodes
 from scheduler.state.apply.services import check_job_ports
 from scheduler.state.claim_quota import ClaimQuota
 from scheduler.state.store import StateStore
@@ -59,6 +60,11 @@ def is_at_fault(store: StateStore, job: JobRecord, unready: Sequence[int], now_m
     """
     if any(_fails_to_run(store, job, job.newest_row(ordinal)) for ordinal in unready):
         return True
+    selected = selected_nodes(store, job.spec)
+    if not selected.any():
+        return bool(unready)
+    if job.is_system:  # it keeps other nodes only while those that it selects are closed
+        unready = [ordinal for ordinal in unready if selected[job.system_slots[ordinal]]]
     # Replicas that were added may simply be more than the cluster holds.
     waiting = [
         ordinal

@@ -21,4 +21,7 @@ def test_scaling_does_not_make_a_new_allocation_ready_early(outcome: str, is_rea
     rollout = _Rollout(change, _Rollout(update, None))
 
     began = {("default/web.0", 74): 5.8}
-    assert rollout._is_ready("default/web.0", 74, now_s=6.2, began=began, margin_s=0) is is_ready
+    assert (
+        rollout._is_ready("default/web.0", 74, now_s=6.2, began=began, margin_s=0, is_old=rollout.revision_index > 74)
+        is is_ready
+    )

@@ -3,27 +3,34 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any
 
 import pytest
 
+from agents.node.fingerprint import driver_labels
+from cluster.auth import Caller, Scope
+from cluster.errors import Forbidden
+from scheduler.api.security.access import check_existing_job
 from scheduler.explain.placement import explain
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
 from scheduler.model.networking.catalog import ServicePort, ServiceSpec
 from scheduler.model.networking.routes import Backend
 from scheduler.model.types import ResolvedJob
+from scheduler.state.apply.jobs.deployment import rollout_due
 from scheduler.state.apply.jobs.history import REVISIONS_KEPT
 from scheduler.state.catalog.feed import CatalogFeed
+from scheduler.state.tables.jobs import NO_REVISIONS
 from tests.support.scheduler.forks import ForkedWorld, decisions
 from tests.support.scheduler.rollouts import WEB, RolloutWorld
-from tests.support.scheduler.scheduler_world import BAD, STOPPED, job
+from tests.support.scheduler.scheduler_world import BAD, STOPPED, SchedulerWorld, job
 from tests.support.scheduler.state_queries import job_detail
 
 ONE_AT_A_TIME = {"rollingUpdate": {"maxUnavailable": 1, "maxSurge": 0}}
 SURGE = {"rollingUpdate": {"maxUnavailable": 0, "maxSurge": 1}}
 ROLLS_BACK = ONE_AT_A_TIME | {"auto_rollback": True}
+SYSTEM: dict[str, Any] = {"kind": "system", "replicas": None, "on_disconnect": None, "strategy": None}
 DEADLINE_S = 20
 APART = {
     "podAntiAffinity": {
@@ -45,8 +52,25 @@ BAD_RELEASES = {
 }
 
 
+def act_as_nodes(world: SchedulerWorld, unready: Collection[str]) -> None:
+    """Place, stop and start attempts. The release ``exits`` exits, and those in `unready` fail their probes."""
+    world.schedule()
+    for entry in map(world.state.registration, list(world.state.store.nodes.slot_of)):
+        if entry is None or entry.lost_index:
+            continue
+        assigned, stops = world.state.desired_for(entry.node)
+        where: dict[str, Any] = {"node": entry.node, "incarnation": entry.incarnation}
+        for stop in stops:
+            world.report(stop.allocation, "exited", STOPPED, epoch=stop.epoch, **where)
+        for one in assigned:
+            release = one.workload.task.env.get("V")
+            end = BAD if release == "exits" else None
+            state = "exited" if end else "running"
+            world.report(one.allocation, state, end, epoch=one.epoch, ready=release not in unready, **where)
+
+
 class Cluster(RolloutWorld):
-    """Nodes on which the release ``exits`` exits, and those in `unready` fail their probes."""
+    """A cluster that runs the release ``1`` of a job with these fields."""
 
     def __init__(self, nodes: int = 3, **fields: Any) -> None:
         super().__init__(*(f"a{number + 1}" for number in range(nodes)))
@@ -67,19 +91,7 @@ class Cluster(RolloutWorld):
         assert self.apply(commands.ScaleJob("default", "web", replicas, f"scale-{self.now_ms}", self.now_ms)).ok
 
     def nodes_act(self, *, broken: str = "") -> None:
-        self.schedule()
-        for entry in map(self.state.registration, list(self.state.store.nodes.slot_of)):
-            if entry is None or entry.lost_index:
-                continue
-            assigned, stops = self.state.desired_for(entry.node)
-            where: dict[str, Any] = {"node": entry.node, "incarnation": entry.incarnation}
-            for stop in stops:
-                self.report(stop.allocation, "exited", STOPPED, epoch=stop.epoch, **where)
-            for one in assigned:
-                release = one.workload.task.env.get("V")
-                end = BAD if release == "exits" else None
-                state = "exited" if end else "running"
-                self.report(one.allocation, state, end, epoch=one.epoch, ready=release not in self.unready, **where)
+        act_as_nodes(self, self.unready)
 
     def serving(self) -> Counter[str]:
         """Count the ready copies by release."""
@@ -161,7 +173,7 @@ def test_good_copies_return_with_their_revision(
 @pytest.mark.parametrize("event", [crash, reboot, evict, fail_probes])
 @pytest.mark.parametrize("release", ["bad", "2"], ids=["never-ready", "no-node"])
 def test_system_job_keeps_its_good_copies(event: Callable[[Cluster], None], release: str) -> None:
-    cluster = Cluster(kind="system", replicas=None, on_disconnect=None, strategy=None)
+    cluster = Cluster(**SYSTEM)
     cluster.release(release, **({"nodeSelector": {"rol": "edge"}} if release == "2" else {}))
     event(cluster)
     cluster.settle(seconds=30)
@@ -169,7 +181,7 @@ def test_system_job_keeps_its_good_copies(event: Callable[[Cluster], None], rele
 
 
 def test_system_job_without_a_node_is_rolled_back() -> None:
-    cluster = Cluster(kind="system", replicas=None, on_disconnect=None, strategy={"auto_rollback": True})
+    cluster = Cluster(**SYSTEM | {"strategy": {"auto_rollback": True}})
     cluster.release("2", nodeSelector={"rol": "edge"})
     assert "rol=edge" in cluster.reason()
     cluster.settle(seconds=DEADLINE_S)
@@ -177,7 +189,7 @@ def test_system_job_without_a_node_is_rolled_back() -> None:
 
 
 def test_system_job_leaves_the_other_nodes_once_its_revision_has_one() -> None:
-    cluster = Cluster(kind="system", replicas=None, on_disconnect=None, strategy=None)
+    cluster = Cluster(**SYSTEM)
     cluster.release("2", nodeSelector={"role": "edge"})
     cluster.apply(commands.SetNodeLabels("a3", {"role": "edge"}, (), cluster.now_ms))
     cluster.settle(seconds=30)
@@ -185,11 +197,30 @@ def test_system_job_leaves_the_other_nodes_once_its_revision_has_one() -> None:
 
 
 def test_new_node_gets_the_stable_revision_of_a_stalled_system_job() -> None:
-    cluster = Cluster(kind="system", replicas=None, on_disconnect=None, strategy=None)
+    cluster = Cluster(**SYSTEM)
     cluster.release("bad")
     cluster.register("a4")
     cluster.settle(seconds=5)
     assert cluster.serving() == {"1": 3}
+
+
+def test_new_node_does_not_inherit_the_revision_of_a_vacant_ordinal() -> None:
+    cluster = Cluster(**SYSTEM)
+    cluster.release("exits")
+    cluster.lose("a1")
+    cluster.release("3")
+    cluster.release("bad")
+    cluster.register("a4")
+    cluster.settle(seconds=5)
+    assert cluster.serving() == {"3": 2}
+
+
+def test_system_job_is_not_rolled_back_because_its_only_node_is_cordoned() -> None:
+    cluster = Cluster(**SYSTEM | {"strategy": {"auto_rollback": True}})
+    cluster.cordon("a3")
+    cluster.release("2", nodeSelector={"skerry/node": "a3"})
+    cluster.settle(seconds=2 * DEADLINE_S)
+    assert not cluster.was_rolled_back()
 
 
 def test_old_copy_returns_with_its_own_requests_and_rules() -> None:
@@ -227,9 +258,8 @@ def test_old_copies_keep_their_traffic(change: dict[str, Any]) -> None:
     cluster = Cluster(strategy=SURGE, **http(8080))
     feed = CatalogFeed(cluster.state)
     cluster.release("bad", **change)
-    cluster.apply(
-        commands.PutService(ServiceSpec(name="front", selector={"app": "web"}, ports=(ServicePort(port=8080),)))
-    )
+    front = ServiceSpec(name="front", selector={"app": "web"}, ports=(ServicePort(port=8080),))
+    cluster.apply(commands.PutService(front))
     assert targets() == [3, 3, 3]
     cluster.unready.clear()
     cluster.settle(seconds=30)
@@ -304,6 +334,98 @@ def test_old_surge_allocation_that_stands_in_for_a_broken_replica_keeps_its_revi
     assert cluster.serving() == {"2": 1}
 
 
+@pytest.mark.parametrize("replicas", [0, 1])
+@pytest.mark.parametrize(("release", "canary"), [("bad", 0), ("2", 1)])
+def test_scaling_down_and_up_does_not_release_a_revision(replicas: int, release: str, canary: int) -> None:
+    cluster = Cluster(strategy=ONE_AT_A_TIME | {"canary": canary})
+    cluster.release(release)
+    for count in (replicas, 3):
+        cluster.scale(count)
+        cluster.settle(seconds=30)
+        assert cluster.serving()["1"] >= min(count, 2)
+
+
+def test_service_that_is_updated_while_idle_wakes_with_the_new_revision() -> None:
+    cluster = Cluster()
+    cluster.release("1", replicas=0)
+    cluster.release("2", replicas=0)
+    cluster.scale(1)
+    cluster.settle(seconds=1)
+    assert cluster.serving() == {"2": 1}
+
+
+@pytest.mark.parametrize("event", [crash, fail_probes])
+def test_first_revision_counts_as_stable_although_a_copy_has_just_failed(event: Callable[[Cluster], None]) -> None:
+    cluster = Cluster()
+    event(cluster)
+    cluster.settle(seconds=1)
+    cluster.release("bad")
+    cluster.scale(8)
+    cluster.settle(seconds=10)
+    assert cluster.serving() == {"1": 7}
+
+
+def test_added_replicas_respect_the_minimum_isolation() -> None:
+    cluster = Cluster(replicas=1, image="app", runtimeClassName="oci")
+    cluster.register("a4", labels=driver_labels({"oci": "", "gvisor": ""}, {}, [], {}))
+    cluster.settle(seconds=5)
+    cluster.release("bad", runtimeClassName="gvisor")
+    assert cluster.apply(commands.SetNamespace("default", {}, (), 0, cluster.now_ms, minimum_isolation="sandbox")).ok
+    cluster.scale(2)
+    cluster.settle(seconds=3)
+    assert [one.workload.task.runtime_class_name for one in cluster.state.desired_for("a4")[0]] == ["gvisor"] * 2
+
+
+def test_scaling_needs_the_permissions_of_the_stable_revision() -> None:
+    mount = {"name": "root", "mountPath": "/host"}
+    cluster = Cluster(replicas=1, volumes=[{"name": "root", "hostPath": {"path": "/"}}], volumeMounts=[mount])
+    cluster.release("bad", volumes=[], volumeMounts=[])
+    with pytest.raises(Forbidden, match="host-paths"):
+        check_existing_job(Caller(scope=Scope.SUBMIT), cluster.state.store, WEB)
+
+
+@pytest.mark.parametrize("fields", [{"podManagementPolicy": "OrderedReady"}, cpu("3")], ids=["ordered", "full"])
+def test_rollback_replaces_the_broken_copy_after_a_scale_up(fields: dict[str, Any]) -> None:
+    cluster = Cluster(strategy=ROLLS_BACK, **fields)
+    cluster.release("bad")
+    cluster.scale(4)
+    cluster.settle(seconds=3 * DEADLINE_S)
+    assert cluster.serving()["1"] >= 3
+
+
+def test_working_release_goes_on_after_an_outage_in_which_the_old_copies_broke() -> None:
+    cluster = Cluster(nodes=4, replicas=4, on_disconnect="keep")
+    cluster.submit(cluster.file("2"))
+    cluster.settle(seconds=2)
+    cluster.lose("a1", "a2", "a3")
+    cluster.settle(seconds=2 * DEADLINE_S)
+    cluster.unready.add("1")
+    for node in ("a1", "a2", "a3"):
+        cluster.register(node)
+    cluster.settle(seconds=30)
+    assert cluster.serving() == {"2": 4}
+
+
+def test_fix_with_a_canary_reaches_an_ordered_service_without_a_ready_copy() -> None:
+    cluster = Cluster(podManagementPolicy="OrderedReady", strategy=ONE_AT_A_TIME | {"canary": 1})
+    cluster.unready.add("1")
+    cluster.settle(seconds=2)
+    cluster.release("3")
+    assert cluster.serving() == {"3": 1}
+
+
+@pytest.mark.parametrize("event", [lose_node, evict])
+def test_rollout_from_a_backup_without_revisions_keeps_its_good_copies(event: Callable[[Cluster], None]) -> None:
+    cluster = Cluster()
+    cluster.release("bad")
+    jobs = cluster.state.store.jobs
+    jobs.by_id[WEB].assign(NO_REVISIONS)
+    jobs.save(jobs.by_id[WEB])
+    event(cluster)
+    cluster.settle(seconds=30)
+    assert cluster.serving() == {"1": 2}
+
+
 def test_history_keeps_every_revision_that_an_allocation_has() -> None:
     count = REVISIONS_KEPT + 3
     cluster = Cluster(replicas=count, strategy={"type": "OnDelete"})
@@ -335,6 +457,14 @@ def test_own_failure_is_rolled_back(release: str, strategy: dict[str, Any]) -> N
     cluster.release(name, **changes)
     cluster.settle(seconds=DEADLINE_S)
     assert (cluster.was_rolled_back(), cluster.serving()) == (True, {"1": 3})
+
+
+def test_release_that_selects_no_node_is_rolled_back_on_a_full_cluster() -> None:
+    cluster = Cluster(strategy=SURGE | {"auto_rollback": True}, **cpu("3"))
+    cluster.release("2", nodeSelector={"rol": "edge"})
+    assert "matches no node" in cluster.reason()
+    cluster.settle(seconds=DEADLINE_S)
+    assert cluster.was_rolled_back()
 
 
 def set_quota(cluster: Cluster, millicores: int) -> None:
@@ -464,3 +594,18 @@ def test_fix_starts_all_members_of_a_gang_that_was_never_placed() -> None:
     assert cluster.submit(cluster.file("2", nodeSelector={})).ok
     cluster.nodes_act()
     assert cluster.serving() == {"2": 3}
+
+
+def test_merge_keeps_the_good_copies_of_a_revision_that_only_the_fork_has_rolled_out() -> None:
+    cluster = Cluster(consistency="available")
+    side = ForkedWorld(cluster, 1, "a1", "a2", "a3")
+    for release in ("2", "bad"):
+        side.submit(cluster.file(release))
+        for _ in range(15):
+            if command := rollout_due(side.state.store, side.now_ms)[0]:
+                side.apply(command)
+            act_as_nodes(side, cluster.unready)
+            side.now_ms += 1_000
+    cluster.now_ms = side.now_ms
+    side.merge()
+    assert cluster.serving() == {"2": 2}

@@ -6,6 +6,7 @@ import io
 import json
 import subprocess
 import sys
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -511,6 +512,32 @@ def test_wait_fails_when_the_revision_is_rolled_back():
     body = {"kind": "service", "replicas": 1}
     with pytest.raises(JobFailed, match="version 2 of job default/web stalled and was rolled back"):
         asyncio.run(submit_and_wait(GoneBack(), body, True, 60))
+
+
+@pytest.mark.parametrize("stable", [False, True])
+def test_wait_fails_when_another_revision_ends_the_rollout(stable):
+    class Replaced(GoneBack):
+        async def history(self, name: str) -> JobHistory:
+            revisions = [
+                {"version": 3, "rolled_back_from": None},
+                {"version": 2, "rolled_back_from": None, "stable": stable},
+            ]
+            return fake_response(JobHistory, {"revisions": revisions})
+
+    with nullcontext() if stable else pytest.raises(JobFailed, match="version 2 of job default/web was replaced"):
+        asyncio.run(submit_and_wait(Replaced(), {"kind": "service", "replicas": 1}, True, 60))
+
+
+def test_wait_fails_when_an_update_leaves_a_system_job_without_a_node():
+    class Nowhere(GoneBack):
+        async def submit(self, body: Any, **options: Any) -> JobWriteResponse:
+            return replace(await super().submit(body), outcome="replaced")
+
+        async def get(self, name: str, limit: int | None = None) -> JobDetail:
+            return replace(await super().get(name), version=2, replicas=0, allocations=[], reason="no node is eligible")
+
+    with pytest.raises(JobFailed, match="runs nowhere: no node is eligible"):
+        asyncio.run(submit_and_wait(Nowhere(), {"kind": "system"}, True, 60))
 
 
 def test_wait_fails_when_the_job_is_stopped():

@@ -9,7 +9,7 @@ from chaos.simulation.fuzz.faults import step_on
 from chaos.simulation.fuzz.oracles.disruption import CHECKER
 from chaos.simulation.fuzz.plan import Plan
 from chaos.simulation.fuzz.run import runner
-from chaos.simulation.fuzz.seeds import draw_full_cluster, draw_outage
+from chaos.simulation.fuzz.seeds import draw_full_cluster
 from chaos.simulation.fuzz.workloads.full_cluster import with_equal_nodes
 from chaos.simulation.fuzz.workloads.generator import START_MS, Call
 from chaos.simulation.profile import draw_profile
@@ -23,7 +23,6 @@ SEEDS_MAX = 30
         ("place-not-inherited", draw_full_cluster, 63),
         ("scaling-restarts-all", draw_full_cluster, 0),
         ("nominee-ignores-free-node", draw_full_cluster, 10),
-        ("blind-time-counts", draw_outage, 2),
     ],
 )
 @pytest.mark.timeout(600)
@@ -80,5 +79,32 @@ def test_mutation_is_caught_by_its_own_rule(name, fields, submit_ms, faults, pro
     plan = Plan(PROFILE, faults, load, (*PROFILE.replica_names, *PROFILE.agent_names), (), has_simple_jobs=True)
     with runner([name]) as run:
         assert problem in str([failure.detail for failure in run(plan, False).failures if failure.checker == CHECKER])
+    with runner() as run:
+        assert run(plan, False).failures == ()
+
+
+@pytest.mark.slow
+def test_deadline_that_runs_on_through_an_outage_is_caught():
+    # With four silent nodes, none is declared lost. The new copy becomes ready just after the outage.
+    warms_up = f"unhealthy=0-{LEASE_MS + 15_500}"
+    profile = with_equal_nodes(draw_profile(44, "direct"), 4)
+    file = {
+        "name": "web",
+        "kind": "service",
+        "replicas": 1,
+        "command": ["/bin/sim-run", "forever", "0", "lean", "obeys"],
+        "readinessProbe": {"tcpSocket": {"port": 80}, "periodSeconds": 1, "failureThreshold": 1},
+        "on_disconnect": "replace",
+        "strategy": {"auto_rollback": True},
+        "progressDeadlineSeconds": LEASE_MS // 1_000 + 6,
+    }
+    load = (
+        Call(START_MS, "submit", "web", "submit.0", "n1", job=file),
+        Call(6_000, "submit", "web", "submit.1", "n1", job=file | {"command": [*file["command"], warms_up]}),
+    )
+    outage = Step("7s", fault="isolate-agents", for_=f"{LEASE_MS + 12_000}ms")
+    plan = Plan(profile, (outage,), load, (*profile.replica_names, *profile.agent_names), ())
+    with runner(["blind-time-counts"]) as run:
+        assert CHECKER in [failure.checker for failure in run(plan, False).failures]
     with runner() as run:
         assert run(plan, False).failures == ()
