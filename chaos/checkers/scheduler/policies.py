@@ -565,10 +565,11 @@ def gang_atomicity(trace: Trace) -> Finding:
     """Check that no committed plan leaves a gang partly placed.
 
     A member that exited may be replaced alone. Members stopped by a requeue must return together, except members whose
-    node was lost in the meantime. During a rollout, members of an earlier revision do not wait for the new one.
+    node was lost in the meantime. A rollout is not judged, because it places the members of each revision separately.
     """
     verdict = Verdict("gang-atomicity")
-    for incarnation, events in applied_from_start(trace, "job", "place", "preempt", "node"):
+    for incarnation, events in applied_from_start(trace, "job", "place", "preempt", "node", "roll"):
+        rolling: set[str] = set()
         submissions: dict[str, Event] = {}  # by job, its latest submission if that makes it a gang
         placed: dict[str, set[str]] = {}  # by job, the members that need not be part of its next plan
         bound: dict[str, Event] = {}  # by allocation, its latest placement
@@ -581,7 +582,12 @@ def gang_atomicity(trace: Trace) -> Finding:
                     _check_gang(verdict, submissions[job], last_bind, placed=len(placed[job]), replica=incarnation[0])
                 touched.clear()
             job = "" if event.k == "node" else event.text("job")
-            if event.k == "job":
+            if event.k == "roll" and event.get("phase") == "done":
+                rolling.discard(job)
+            elif event.k == "job":
+                rolling.discard(job)
+                if event.has("rolls"):
+                    rolling.add(job)
                 if event.get("do") == "collect":
                     placed.pop(job, None)
                 if event.number("together") > 0:
@@ -600,7 +606,7 @@ def gang_atomicity(trace: Trace) -> Finding:
             elif event.k == "place" and event.get("do") == "bind":
                 bound[event.text("allocation")] = event
                 placed.setdefault(job, set()).add(event.text("allocation"))
-                if job in submissions and not event.has("earlier_version"):
+                if job in submissions and job not in rolling:
                     touched[job] = event
     return verdict.finding("no gang was placed")
 

@@ -175,6 +175,10 @@ def _unpromoted(history: History, service: Service) -> Iterator[tuple[Version, P
         )
         if not is_new or "canary" not in version.file["strategy"]:
             continue
+        nodes = set(history.nodes_for(version.file))
+        earlier_files = [earlier.file for earlier in service.versions[: service.versions.index(version)]]
+        if version.file["kind"] == "system" and any(not nodes <= set(history.nodes_for(old)) for old in earlier_files):
+            continue  # the old revision cannot run on a node that only the new one selects
         ends_s = [at_s for at_s in service.promotions_s if at_s >= start_s]
         for later in service.versions[service.versions.index(version) :]:
             if release_of(later.file) != release or history.replicas(later.file) <= 1:
