@@ -69,6 +69,8 @@ SHORT_WAITS: Final = (
     Knob("scheduler.controllers.reservation", "POLL_S", (0.5,)),
 )
 """Overrides for seeds that test defragmentation or starvation, which would otherwise start only after the faults."""
+PROMPT_REPORTS: Final = Knob("agents.connection.reporter", "REPORTS_MAX", (512,))
+"""Restores production's value for seeds with releases, whose oracle needs a bound on the delay of a report."""
 
 
 def draw_knobs(seed: int) -> dict[Knob, float]:

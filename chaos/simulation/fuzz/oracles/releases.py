@@ -150,7 +150,10 @@ def _check_canaries(history: History, service: Service) -> Iterator[Failure]:
     """Check that an unpromoted release has only its canaries, and is not called stable."""
     for version, waiting in _unpromoted(history, service):
         release, strategy = release_of(version.file), version.file["strategy"]
-        allowed = strategy["canary"] + strategy["rollingUpdate"].get("maxSurge", 0)
+        counts = [history.replicas(later.file) for later in service.versions_during(waiting.start_s, waiting.end_s)]
+        has_shrunk = any(after < before for before, after in pairwise(counts))
+        # After a scale-down, a surge copy tries the release even without `maxSurge`.
+        allowed = strategy["canary"] + strategy["rollingUpdate"].get("maxSurge", int(has_shrunk))
         for at_s in [copy.life.start_s for copy in service.copies if copy.release == release]:
             # A copy that has been told to stop runs on until its node hears of that.
             copies = [copy for copy in service.running(at_s) if not history.is_silent(copy.node, at_s)]

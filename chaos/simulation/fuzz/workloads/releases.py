@@ -168,7 +168,7 @@ class ReleaseLoad:
             file["readinessProbe"] = {"tcpSocket": {"port": 80}, "periodSeconds": 1, "failureThreshold": 1}
         if strategy.get("type") != "Recreate":
             # Without a probe, only `minReadySeconds` tells a release that exits at once from one that works.
-            # It must outlast the delay of a report, which is seconds in some seeds.
+            # It must outlast the delay of a report.
             file |= {"minReadySeconds": rng.choice((0, 0, 1)) if has_probe else 4}
             file |= {"progressDeadlineSeconds": DEADLINE_S}
         return file
