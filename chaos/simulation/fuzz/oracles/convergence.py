@@ -455,8 +455,9 @@ def _is_surplus(allocation: str, record: JobRecord | None, file: Mapping[str, An
     if file.get("podManagementPolicy") == "OrderedReady":  # its scale-down may have to wait; see `oracles.progress`
         return False
     # A rollout that waits for capacity, or for a revision that is never ready, keeps its surge allocations.
-    is_never_ready = NEVER_READY in file["command"]
-    surge = record.rollout.surge if record is not None and (len(record.pending) or is_never_ready) else 0
+    # So does a canary among broken old copies. For such jobs, `oracles.releases` checks that a rollout finishes.
+    may_wait = NEVER_READY in file["command"] or RELEASE in file.get("env", ())
+    surge = record.rollout.surge if record is not None and (len(record.pending) or may_wait) else 0
     ordinal = int(allocation.rpartition(".")[2])
     replicas: float = file.get("replicas", inf)
     gaps = () if record is None else record.gaps
