@@ -98,6 +98,8 @@ class ExitStatusAccurate(Rule):
         if actual.get("pid") != event.get("pid"):  # an init container's: the main process was stopped before exec
             return
         self.verdict.checked += 1
+        if event.get("awaits_restart"):  # the next run may get the same PID, and be stopped before exec
+            del self._ended[key]
         # A pod has the status of a container, and may have stored it before a power loss ended its sidecars.
         if (key, reported.get("code"), reported.get("signal")) in self._container_statuses:
             return
