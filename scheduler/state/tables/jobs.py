@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Hashable, Iterable, Iterator
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
+from types import MappingProxyType
 from typing import Any, Final
 
 import numpy as np
@@ -266,7 +267,7 @@ def _share_values(row: JobRow) -> JobRow:
 
 _NOTHING: Final = Capacity(0, 0, 0)
 NO_REVISIONS: Final = np.empty(0, dtype=np.int64)
-_NO_VACANCIES: Final[frozenset[int]] = frozenset()
+_NO_VACANCIES: Final[Mapping[int, None]] = MappingProxyType({})
 
 
 class JobRecord(Struct, eq=False, gc=False):
@@ -314,7 +315,7 @@ class JobRecord(Struct, eq=False, gc=False):
     name: str = ""
     replicas: int = 0
     """The number of ordinals before the surge allocations, including the `vacant` ones. See `desired` for a count."""
-    vacant: frozenset[int] = _NO_VACANCIES
+    vacant: Mapping[int, None] = _NO_VACANCIES
     """The ordinals below `replicas` that have no allocation: the `gaps`, or those of a system job without a node."""
     occupied: Int64s | None = None
     """The other ordinals below `replicas`, ascending. None if none is vacant."""
@@ -389,7 +390,7 @@ class JobRecord(Struct, eq=False, gc=False):
             vacant = tuple(ordinal for ordinal, slot in enumerate(self.system_slots) if slot == _NONE)
         else:
             self.replicas, vacant = self.spec.replicas + len(self.gaps), self.gaps
-        self.vacant = frozenset(vacant) or _NO_VACANCIES
+        self.vacant = dict.fromkeys(vacant) or _NO_VACANCIES
         self.occupied = np.delete(np.arange(self.replicas), vacant) if vacant else None
 
     def trim(self) -> None:

@@ -365,6 +365,15 @@ def test_first_revision_counts_as_stable_although_a_copy_has_just_failed(event: 
     assert cluster.serving() == {"1": 7}
 
 
+def test_first_revision_counts_as_stable_although_its_copy_has_been_evicted() -> None:
+    cluster = Cluster(nodes=1, replicas=1)
+    evict(cluster)
+    cluster.release("bad")
+    cluster.scale(3)
+    cluster.settle(seconds=5)
+    assert cluster.serving() == {"1": 2}
+
+
 def test_added_replicas_respect_the_minimum_isolation() -> None:
     cluster = Cluster(replicas=1, image="app", runtimeClassName="oci")
     cluster.register("a4", labels=driver_labels({"oci": "", "gvisor": ""}, {}, [], {}))

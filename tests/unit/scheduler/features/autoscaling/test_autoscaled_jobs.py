@@ -99,7 +99,7 @@ def test_resubmission_and_rollback_keep_the_count_within_the_new_bounds() -> Non
     assert earlier is not None
     assert (earlier.replicas, earlier.autoscaling) == (4, web(world).spec.autoscaling)
     world.submit(spec(autoscaling=None, replicas=2))
-    assert (web(world).replicas, world.state.store.feature(ScalingTable).autoscaled) == (2, {})
+    assert (web(world).desired, world.state.store.feature(ScalingTable).autoscaled) == (2, {})
 
 
 def test_manual_scale_must_stay_within_the_bounds() -> None:
