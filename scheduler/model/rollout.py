@@ -147,8 +147,9 @@ def next_step(
     rolled = _first(rolled, order, spare)
     if spare >= 0:  # otherwise an old surge allocation stands in for one of them, even if it is failing just now
         rolled |= fleet.old & ~replica & ~ready
-    # A rollout may have stalled on a node that has since returned. If its revision works, only the budget limits it.
-    goes_on = began_ms > 0 and (phase is Phase.ROLLING or (phase is Phase.STALLED and has_ready_new))
+    # A rollout may have stalled on a node that has since returned. Unless it looks broken, only the budget limits it.
+    looks_broken = bool(unready) and not has_ready_new
+    goes_on = began_ms > 0 and (phase is Phase.ROLLING or (phase is Phase.STALLED and not looks_broken))
     rolled = _within_budget(rolled & goes_on, ready, budget)
 
     # Choose the allocations that leave draining nodes (`moved`), with the budget that the update has left.

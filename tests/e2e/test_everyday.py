@@ -74,6 +74,26 @@ def test_scaling_down_keeps_the_ready_allocation(cluster: CliCluster) -> None:
     cluster.json("stop", "uneven")
 
 
+def test_killed_copy_returns_with_its_revision_while_a_bad_release_is_stalled(cluster: CliCluster) -> None:
+    job = {"name": "shop", "replicas": 2, **IDLE, "on_disconnect": "replace", "progressDeadlineSeconds": 2}
+    submit(cluster, job, "--wait")
+    submit(cluster, job | {"readinessProbe": {"exec": {"command": ["/bin/false"]}}}, "--no-wait")
+    until(lambda: "default/shop.0 (revision 2) is not ready" in cluster.run("job", "show", "shop").stdout)
+    good = cluster.json("job", "show", "shop")["allocations"][1]
+    os.kill(good["pid"], signal.SIGKILL)
+
+    def has_returned() -> bool:
+        now = cluster.json("job", "show", "shop")["allocations"][1]
+        return bool(now["ready"] and now["pid"] != good["pid"])
+
+    until(has_returned)
+    cluster.json("job", "scale", "shop", "3")
+    until(lambda: cluster.json("job", "show", "shop")["counts"]["ready"] == 2)
+    revisions = cluster.json("explain", "shop")["revisions"]
+    assert revisions == {"default/shop.0": 2, "default/shop.1": 1, "default/shop.2": 1}
+    cluster.json("stop", "shop")
+
+
 def test_restarted_service_keeps_its_quota_from_a_waiting_job(cluster: CliCluster) -> None:
     cluster.json("namespace", "set", "full", "allocations=1")
     submit(cluster, {"name": "api", "namespace": "full", "minReadySeconds": 0, **IDLE}, "--wait")
