@@ -276,11 +276,12 @@ def check_drains(state: FSM) -> str:
 def check_rollouts_end(state: FSM) -> str:
     """Check that a job with combined features is in a rollout only if it waits for something.
 
-    That is a promotion, capacity, another job or a lost node, or an allocation that fails or is not restarted.
+    That is a promotion, capacity, another job or a lost node, or an allocation that fails or is not restarted. A job
+    that was scaled to zero waits for replicas, because its revision has not shown that it works.
     """
     store = state.store
     for record in store.jobs:
-        if not record.rollout.is_active or dict(record.spec.rules.labels) != LABELS:
+        if not record.rollout.is_active or not record.replicas or dict(record.spec.rules.labels) != LABELS:
             continue
         rows = [row for row in record.wanted_rows.tolist() if row != NONE]
         is_down = record.admitted < record.replicas or any(
