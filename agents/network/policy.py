@@ -24,7 +24,7 @@ from msgspec import Struct
 from agents.network.table import Table
 from scheduler.model.agent_protocol import Key
 from scheduler.model.containers.task import DockerNames
-from scheduler.model.networking.catalog import Catalog, CatalogUpdate, Endpoint, JobEntry, Policy
+from scheduler.model.networking.catalog import Catalog, CatalogUpdate, Endpoint, JobEntry, LabelPairs, Policy
 from scheduler.model.networking.catalog_stream import EVERYTHING, label_topic
 from scheduler.model.types import (
     ALL_NAMESPACES,
@@ -50,7 +50,8 @@ class LocalWorkload(Struct, frozen=True):
     address: str
     """The workload's own address, or "" on the host network."""
     ports: tuple[PortMapping, ...] = ()
-    labels: tuple[tuple[str, str], ...] = ()
+    labels: LabelPairs = ()
+    """The labels of its revision."""
     docker_names: DockerNames | None = None
 
     @property
@@ -66,9 +67,7 @@ class LocalWorkload(Struct, frozen=True):
 
 def policies_of(catalog: Catalog, workload: LocalWorkload, selecting: Iterable[Policy]) -> list[Policy]:
     """Return the rules of a workload's job file, and the rules of `selecting` that select the workload."""
-    # The catalog lists a job's labels only once it has an endpoint.
-    is_listed = workload.job in catalog.endpoints
-    labels = (catalog.job(workload.job) if is_listed else JobEntry(workload.job, workload.labels)).all_labels()
+    labels = JobEntry(workload.job, workload.labels).all_labels()
     own = [catalog.policies[workload.job]] if workload.job in catalog.policies else []
     return own + [
         policy for policy in selecting if policy.namespace == workload.namespace and matches(policy.selector, labels)
@@ -136,8 +135,8 @@ class Enforcer:
         """The bridged workloads by namespace."""
         self._selecting: defaultdict[str, dict[str, Policy]] = defaultdict(dict)
         """The policies with a selector, by namespace and ID."""
-        self._labels: dict[str, dict[str, str]] = {}
-        """The labels of each job that has endpoints, by job ID."""
+        self._labels: dict[str, dict[LabelPairs | None, dict[str, str]]] = {}
+        """The `JobEntry.label_sets` of each job that has endpoints, by job ID."""
         self._jobs_with: defaultdict[tuple[str, str], dict[str, None]] = defaultdict(dict)
         self._peers_in: defaultdict[str, dict[str, _Peers]] = defaultdict(dict)
         """The sets by the namespace that they select from, and their name."""
@@ -171,12 +170,9 @@ class Enforcer:
                 self._workloads.setdefault(workload.namespace, []).append(workload)
         outdated = {name for name in {*before, *self._workloads} if before.get(name) != self._workloads.get(name)}
         outdated |= self._index_policies(delta)
-        local_jobs = {workload.job for in_namespace in self._workloads.values() for workload in in_namespace}
         for job in dict.fromkeys((*changed, *delta.gone_jobs, *(entry.id for entry in delta.jobs))):
             is_relabelled = self._index_labels(job)
             self._update_peers(job, changed.get(job, ()), is_relabelled=is_relabelled)
-            if is_relabelled and job in local_jobs:
-                outdated.add(job.partition("/")[0])
         for name, namespace in self._namespaces.items():
             # A truncated set is rebuilt only once a quarter of the budget is free, and not at every removal.
             has_room = namespace.spent < self._budget * 3 // 4
@@ -204,14 +200,14 @@ class Enforcer:
     def _index_labels(self, job: str) -> bool:
         """Update the indexes of a job's labels, and return whether the labels have changed."""
         old = self._labels.get(job, {})
-        new = self._catalog.job(job).all_labels() if job in self._catalog.endpoints else {}
+        new = self._catalog.job(job).label_sets() if job in self._catalog.endpoints else {}
         if old == new:
             return False
-        for label in self._labels.pop(job, {}).items():
+        for label in _distinct_labels(self._labels.pop(job, {}).values()):
             del self._jobs_with[label][job]
             if not self._jobs_with[label]:
                 del self._jobs_with[label]
-        for label in new.items():
+        for label in _distinct_labels(new.values()):
             self._jobs_with[label][job] = None
         if new:
             self._labels[job] = new
@@ -220,14 +216,20 @@ class Enforcer:
     # The sets of peers.
 
     def _update_peers(self, job: str, keys: Collection[Key], *, is_relabelled: bool) -> None:
-        labels = self._labels.get(job)
         if is_relabelled:
             keys = [*keys, *self._catalog.endpoints.get(job, ())]
         for scope in (job.partition("/")[0], ALL_NAMESPACES):
             for peers in self._peers_in.get(scope, {}).values():
-                is_selected = labels is not None and matches(peers.selection.requirements, labels)
-                for key in keys if is_selected or is_relabelled else ():
-                    self._set_peer(peers, key, self._catalog.endpoint(key) if is_selected else None)
+                selected = self._selected_labels(job, peers.selection)
+                for key in keys if selected or is_relabelled else ():
+                    endpoint = self._catalog.endpoint(key)
+                    self._set_peer(peers, key, endpoint if endpoint and endpoint.labels in selected else None)
+
+    def _selected_labels(self, job: str, selection: _Selection) -> list[LabelPairs | None]:
+        """Return the values of `Endpoint.labels` with which an endpoint of this job is in a selection."""
+        if selection.namespace not in (ALL_NAMESPACES, job.partition("/")[0]):
+            return []
+        return [key for key, labels in self._labels.get(job, {}).items() if matches(selection.requirements, labels)]
 
     def _set_peer(self, peers: _Peers, key: Key, endpoint: Endpoint | None) -> None:
         """Replace an endpoint's element in a set, as far as the budget allows. None removes the element."""
@@ -277,11 +279,9 @@ class Enforcer:
         namespace.peers[selection] = self._peers_in[selection.namespace][peers.name] = peers
         self._table.put_set(peers.name, "type ipv4_addr" + (" . inet_proto . inet_service" if selection.port else ""))
         for job in itertools.chain(*groups):
-            labels = self._labels[job]
-            is_in_scope = selection.namespace in (ALL_NAMESPACES, labels[NAMESPACE_NAME])
-            if is_in_scope and matches(selection.requirements, labels) and not peers.is_truncated:
+            if (selected := self._selected_labels(job, selection)) and not peers.is_truncated:
                 for key, endpoint in self._catalog.endpoints[job].items():
-                    self._set_peer(peers, key, endpoint)
+                    self._set_peer(peers, key, endpoint if endpoint.labels in selected else None)
         return peers.name
 
     def _spend(self, namespace: _Namespace, cost: int) -> bool:
@@ -365,6 +365,10 @@ class Enforcer:
             else:  # the name means another number at each peer
                 name = self._peers(namespace, old, selection._replace(port=port))
                 yield name and f"{peer} ip daddr . meta l4proto . th dport @{name}"
+
+
+def _distinct_labels(label_sets: Iterable[Mapping[str, str]]) -> Iterable[tuple[str, str]]:
+    return dict.fromkeys(label for labels in label_sets for label in labels.items())
 
 
 def _cost_of(match: str) -> int:

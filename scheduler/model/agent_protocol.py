@@ -194,7 +194,7 @@ class Assignment(Struct, frozen=True, gc=False, array_like=True):
     ports: tuple[PortMapping, ...] = ()
     """The attempt's ports, with the dynamic host ports filled in."""
     labels: tuple[tuple[str, str], ...] = ()
-    """The labels from its job file, which network policies select."""
+    """The labels of its revision, which network policies select."""
     traceparent: str = ""
     """The trace that its start belongs to, if any."""
     origin: str = ""

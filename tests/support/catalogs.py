@@ -10,7 +10,15 @@ from msgspec.structs import replace
 
 from agents.network.policy import LocalWorkload
 from agents.network.ruleset import Node
-from scheduler.model.networking.catalog import CatalogUpdate, Endpoint, JobEntry, Policy, Service, ServicePort
+from scheduler.model.networking.catalog import (
+    CatalogUpdate,
+    Endpoint,
+    JobEntry,
+    LabelPairs,
+    Policy,
+    Service,
+    ServicePort,
+)
 from scheduler.model.networking.network import ClusterNetwork, NodeSubnet
 from scheduler.model.types import NetworkRule, PortMapping, Requirement
 
@@ -48,11 +56,22 @@ def history(seed: int, steps: int) -> Iterator[tuple[CatalogUpdate, list[LocalWo
             entries[key] = entry if rng.random() < 0.75 else None
         kinds = Service, Endpoint, Policy, NodeSubnet, JobEntry
         lists = [tuple(entry for entry in entries.values() if isinstance(entry, kind)) for kind in kinds]
-        local = [endpoint for endpoint in lists[1] if endpoint.node == NODE.name and endpoint.address]
+        jobs = {job: JobEntry(job) for job in JOBS} | {entry.id: entry for entry in lists[4]}
+        for job in JOBS:
+            earlier = {endpoint.labels for endpoint in lists[1] if endpoint.job == job} - {None}
+            jobs[job] = replace(jobs[job], earlier_labels=tuple(sorted(earlier)))
+        lists[4] = tuple(entry for entry in jobs.values() if entry != JobEntry(entry.id))
         workloads = [
-            LocalWorkload(endpoint.allocation, endpoint.epoch, endpoint.address, endpoint.ports) for endpoint in local
+            LocalWorkload(own.allocation, own.epoch, own.address, own.ports, labels_of(own, jobs[own.job]))
+            for own in lists[1]
+            if own.node == NODE.name and own.address
         ]
         yield CatalogUpdate(0, index, 0, *lists, network=NODE.network), workloads
+
+
+def labels_of(endpoint: Endpoint, job: JobEntry) -> LabelPairs:
+    """Return the labels of an endpoint's revision."""
+    return job.labels if endpoint.labels is None else endpoint.labels
 
 
 def _random_entry(rng: Random) -> tuple[object, object]:
@@ -83,4 +102,6 @@ def _random_entry(rng: Random) -> tuple[object, object]:
     endpoint = Endpoint(f"{job}.{ordinal}", on + 1, address, node, f"192.0.2.{on + 1}", ports, rng.random() < 0.7)
     if not endpoint.ready and ordinal:
         endpoint = replace(endpoint, terminating=True, last_known=True)
+    if rng.random() < 0.3:
+        endpoint = replace(endpoint, labels=rng.choice(LABELS))
     return (endpoint.allocation, endpoint.epoch), endpoint

@@ -46,6 +46,8 @@ POLICY_MARK: Final = "policy:"
 _SORT_RUN: Final = 2048
 _encode_sorted: Final = Encoder(order="deterministic").encode
 
+LabelPairs = tuple[tuple[str, str], ...]
+
 
 class ServicePort(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True, rename="camel"):
     """A port of a service."""
@@ -193,6 +195,8 @@ class Endpoint(Struct, frozen=True, gc=False):
     """
     restarting: bool = False
     """The attempt was ready until a container exited, which is now restarting. See `Catalog.restarting_delta`."""
+    labels: LabelPairs | None = None
+    """The labels of the attempt's revision, or None if they are the job's current ones."""
 
     @property
     def job(self) -> str:
@@ -224,10 +228,18 @@ class JobEntry(Struct, frozen=True, array_like=True):
     """What policies and names need to know about a job with endpoints. A job with only defaults has no entry."""
 
     id: str
-    labels: tuple[tuple[str, str], ...] = ()
+    labels: LabelPairs = ()
     subdomain: str | None = None
     hostname: str | None = None
     docker_names: DockerNames | None = None
+    earlier_labels: tuple[LabelPairs, ...] = ()
+    """The values of `Endpoint.labels` among its endpoints, sorted."""
+
+    def label_sets(self) -> dict[LabelPairs | None, dict[str, str]]:
+        """Return `all_labels` for each value that `Endpoint.labels` has in this job."""
+        sets: dict[LabelPairs | None, dict[str, str]] = {None: self.all_labels()}
+        sets.update((labels, JobEntry(self.id, labels).all_labels()) for labels in self.earlier_labels)
+        return sets
 
     def all_labels(self) -> dict[str, str]:
         """Return the labels that policies see. A job cannot forge the two that hold its name and namespace."""

@@ -18,6 +18,7 @@ from scheduler.model.networking.catalog import (
     CatalogUpdate,
     Endpoint,
     JobEntry,
+    LabelPairs,
     Policy,
     Service,
     ServicePort,
@@ -112,6 +113,8 @@ class CatalogFeed:
         """By job ID, how many of its endpoints are of each `_kind`."""
         self._canaries: dict[str, range] = {}
         """The job versions that canaries run, by the ID of each job that has an unpromoted rollout."""
+        self._labels: dict[str, LabelPairs] = {}
+        """By job ID, the labels from which those of its endpoints were found to differ or not. Omitted if empty."""
 
     @property
     def is_stale(self) -> bool:
@@ -321,6 +324,7 @@ class CatalogFeed:
             entries -= 1 + len(store.jobs.selections.jobs_of.get(name, ())) // ITEMS_PER_ENTRY
         _remove(self._names, names)
         self._review(store, self._update_canaries(store, names))
+        self._review(store, self._update_labels(store, names))
         if names:
             policies = {name: _policy(store, name) for name in names}
             affected = self._listing.update(store, self.catalog, policies)
@@ -378,7 +382,7 @@ class CatalogFeed:
         is_new = store is not self._store
         if is_new:
             self._store, self.catalog, self._changes, self._has_changed = store, Catalog(), None, True
-            self._on_node, self._kinds, self._canaries, self._asked = {}, {}, {}, {}
+            self._on_node, self._kinds, self._canaries, self._labels, self._asked = {}, {}, {}, {}, {}
             self._listing = Listing(on_demand=self._name_all_jobs)
             self._slots = {slot: {REGISTRATION: None} for slot in store.nodes.slot_of.values()}
             self._review(store, store.nodes.with_endpoints)
@@ -387,7 +391,7 @@ class CatalogFeed:
             self._deltas.clear()
             self._batch, self._unbatched, self._delta_entries = None, CatalogChanges(), 0
             self.urgency, self.reuse_guard, self._digest = Urgency(), ReuseGuard(), 0
-            self.views.reset(self.catalog, self.urgency, self._on_node)
+            self.views.reset(self.catalog, self._on_node)
         if is_new or store.routes.changed:
             store.routes.changed = False
             self.catalog.routes = {route.id: route for route in store.routes.named}
@@ -419,6 +423,17 @@ class CatalogFeed:
             if job is not None and (after := canary_versions(store, job)) is not None:
                 self._canaries[name] = after
             if job is not None and before != self._canaries.get(name):
+                slots.update(dict.fromkeys(sorted(job.per_node)))
+        return slots
+
+    def _update_labels(self, store: StateStore, names: Iterable[str]) -> dict[int, None]:
+        """Record the labels of these jobs, and return the slots of those whose labels have changed."""
+        slots: dict[int, None] = {}
+        for name in names:
+            job, before = store.jobs.get(name), self._labels.pop(name, ())
+            if job is not None and job.spec.rules.labels:
+                self._labels[name] = job.spec.rules.labels
+            if job is not None and before != job.spec.rules.labels:
                 slots.update(dict.fromkeys(sorted(job.per_node)))
         return slots
 
@@ -495,6 +510,7 @@ class CatalogFeed:
         if not (ports or self._lists_all or self._listing.includes(job) or self._is_asked_for(store, job, row)):
             return None
         node = store.nodes.entries[slot]
+        labels = store.jobs.spec_of(job, attempts.version[row]).rules.labels
         return Endpoint(
             job.allocation(attempts.ordinal[row]),
             attempts.epoch[row],
@@ -507,6 +523,7 @@ class CatalogFeed:
             canary=job.id in self._canaries and attempts.version[row] in self._canaries[job.id],
             last_known=attempts.is_last_known(row) and not job.stopped,
             restarting=attempts.is_restarting(row),
+            labels=None if labels == job.spec.rules.labels else labels,
         )
 
     def _is_asked_for(self, store: StateStore, job: JobRecord, row: int) -> bool:
@@ -517,8 +534,9 @@ class CatalogFeed:
         job = store.jobs.get(name)
         if job is None or name not in self._kinds:
             return None
-        task = job.spec.workload.task
-        entry = JobEntry(name, job.spec.rules.labels, job.spec.workload.subdomain, task.hostname, task.docker_names)
+        labels, workload, task = job.spec.rules.labels, job.spec.workload, job.spec.workload.task
+        earlier = sorted(dict.fromkeys(kind.labels for kind in self._kinds[name] if kind.labels is not None))
+        entry = JobEntry(name, labels, workload.subdomain, task.hostname, task.docker_names, tuple(earlier))
         return None if entry == JobEntry(name) else entry
 
     def _count(self, endpoint: Endpoint, change: int) -> None:
@@ -636,9 +654,8 @@ def _own_ports(job: JobRecord, outgoing: Sequence[ResolvedJob]) -> tuple[Service
 def _kind(endpoint: Endpoint) -> Endpoint:
     """Return an endpoint without its identity and addresses: the part that decides which traffic it gets."""
     ports = tuple([PortMapping(port.name, port.protocol, port.container_port, 0) for port in endpoint.ports])
-    return Endpoint(
-        "", 0, "", "", "", ports, endpoint.ready, endpoint.terminating, endpoint.canary, endpoint.last_known
-    )
+    state = endpoint.ready, endpoint.terminating, endpoint.canary, endpoint.last_known
+    return Endpoint("", 0, "", "", "", ports, *state, labels=endpoint.labels)
 
 
 def _remove(backlog: dict[K, V], keys: Iterable[K]) -> None:

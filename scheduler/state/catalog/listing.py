@@ -20,7 +20,7 @@ class Listing:
 
     Args:
         on_demand: Whether all jobs have names, and the feed lists the others when a node asks. No node asks for
-            available jobs, or for the labels by which a policy selects its own workloads, so these are included.
+            available jobs, so these are included.
     """
 
     def __init__(self, *, on_demand: bool) -> None:
@@ -42,8 +42,8 @@ class Listing:
         namespaces_before, slots = dict.fromkeys(self._rules_about), dict[int, None]()
         job_ids: dict[str, None] = {}
         for name, policy in changed.items():
-            self._rules_about.update(self._namespaces(policy))
-            self._rules_about.subtract(self._namespaces(catalog.policies.get(name)))
+            self._rules_about.update(_peer_namespaces(policy))
+            self._rules_about.subtract(_peer_namespaces(catalog.policies.get(name)))
             selected_before = catalog.services[name].jobs if name in catalog.services else ()
             job_ids |= dict.fromkeys((name, *selected_before, *store.jobs.selections.jobs_of.get(name, ())))
         for job_id in job_ids:
@@ -65,11 +65,6 @@ class Listing:
                 if (job.namespace in namespaces) != (job.namespace in namespaces_before):
                     slots |= dict.fromkeys(sorted(job.per_node))
         return slots
-
-    def _namespaces(self, policy: Policy | None) -> Iterator[str]:
-        yield from _peer_namespaces(policy)
-        if self._on_demand and policy is not None and policy.selector is not None:
-            yield policy.namespace
 
 
 def _peer_namespaces(policy: Policy | None) -> Iterator[str]:

@@ -70,7 +70,7 @@ def _extra_size(entry: Service | Policy | JobEntry) -> int:
     if isinstance(entry, Service):
         return (len(entry.jobs) + len(entry.ports)) // ITEMS_PER_ENTRY
     if isinstance(entry, JobEntry) and entry.docker_names is None:
-        return len(entry.labels) // ITEMS_PER_ENTRY
+        return sum(map(len, (entry.labels, *entry.earlier_labels))) // ITEMS_PER_ENTRY
     return len(msgspec.msgpack.encode(entry)) // _BYTES_PER_ENTRY
 
 

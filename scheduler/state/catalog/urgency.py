@@ -3,7 +3,7 @@
 | Change | Urgent for |
 | --- | --- |
 | A service, or a job's endpoints | The subscribers of its topics |
-| A job's own network rules, or labels that a policy may select | The job's nodes |
+| A job's own network rules | The job's nodes |
 | Nodes, gateways, network policies, and services with a node port | All nodes |
 | An available job, because a fork may start it anywhere, and sends only its own changes | All nodes |
 | The end of an endpoint whose address or port may soon be reused | All nodes |
@@ -11,7 +11,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Collection, Iterator
 
 from msgspec import Struct
@@ -47,24 +46,17 @@ class Urgency:
     def __init__(self) -> None:
         self._network_version = 0
         self._rules_version: dict[str, int] = {}
-        self._selecting: dict[str, dict[str, None]] = {}
-        """The IDs of the policies with a selector, by namespace."""
 
     def version_to_start(self, namespace: str) -> int:
         """Return the feed's version that a node needs before it starts a workload of this namespace."""
         return max(self._network_version, self._rules_version.get(namespace, 0))
-
-    def has_selectors(self, namespace: str) -> bool:
-        """Return whether a policy selects jobs of this namespace, so that their labels decide their rules."""
-        return bool(self._selecting.get(namespace))
 
     def classify(self, store: StateStore, before: Catalog, delta: CatalogUpdate, version: int) -> Audience:
         """Return the audience of a delta that `before` does not have yet, and that will be part of `version`."""
         audience = Audience({EVERYTHING: None})
         if delta.nodes or delta.gone_nodes or delta.gateways or delta.gone_gateways:
             audience.is_everyone, self._network_version = True, version
-        self._index_policies(delta)
-        for name in self._with_changed_rules(before, delta):
+        for name in (*delta.gone_policies, *(policy.id for policy in delta.policies)):
             self._rules_version[namespace_of(name)] = version
             if POLICY_MARK in name:
                 audience.is_everyone = True
@@ -73,22 +65,6 @@ class Urgency:
                 audience.nodes |= {store.nodes.names[slot]: None for slot in sorted(job.per_node)}
         _add_topics(audience, store, before, delta)
         return audience
-
-    def _index_policies(self, delta: CatalogUpdate) -> None:
-        for name in delta.gone_policies:
-            self._selecting.get(namespace_of(name), {}).pop(name, None)
-        for policy in delta.policies:
-            if policy.selector is not None:
-                self._selecting.setdefault(policy.namespace, {})[policy.id] = None
-
-    def _with_changed_rules(self, before: Catalog, delta: CatalogUpdate) -> Iterator[str]:
-        yield from delta.gone_policies
-        yield from (policy.id for policy in delta.policies)
-        # With a job's last endpoint, nodes go back from the catalog's labels to those of each assignment.
-        ended = Counter(allocation.rpartition(".")[0] for allocation, _ in delta.gone_endpoints)
-        unlisted = (job for job, count in ended.items() if count >= len(before.endpoints.get(job, ())))
-        relabelled = (*unlisted, *delta.gone_jobs, *(entry.id for entry in delta.jobs))
-        yield from (job for job in relabelled if self.has_selectors(namespace_of(job)))
 
 
 def _add_topics(audience: Audience, store: StateStore, before: Catalog, delta: CatalogUpdate) -> None:
@@ -121,9 +97,10 @@ def job_topics(entry: JobEntry) -> Iterator[str]:
         yield f"{namespace}/{entry.subdomain}"
     if entry.docker_names is not None:
         yield docker_names_topic(namespace)
-    for key, value in entry.all_labels().items():
-        yield label_topic(namespace, key, value)
-        yield label_topic(ALL_NAMESPACES, key, value)
+    for labels in entry.label_sets().values():
+        for key, value in labels.items():
+            yield label_topic(namespace, key, value)
+            yield label_topic(ALL_NAMESPACES, key, value)
 
 
 class _Released(Struct):

@@ -17,7 +17,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from ipaddress import IPv4Network
-from itertools import islice, takewhile
+from itertools import takewhile
 from typing import Final
 
 from msgspec import Struct
@@ -32,9 +32,8 @@ from scheduler.model.networking.catalog import (
     join_pages,
 )
 from scheduler.model.networking.catalog_stream import EVERYTHING, RULES_PREFIX, CatalogBatch, rules_topic
-from scheduler.model.shares import namespace_of
 from scheduler.state.catalog.parts import Delta, Part, batched
-from scheduler.state.catalog.urgency import Urgency, is_available, job_topics
+from scheduler.state.catalog.urgency import is_available, job_topics
 from scheduler.state.store import StateStore
 
 WITHDRAWN_MAX: Final = 1024
@@ -124,11 +123,11 @@ class Views:
         """By node, the jobs of its stop records: workloads that may still run, but have no live attempt."""
         self._stopping_nodes: Index = {}
         self._outdated: dict[str, None] = {}
-        self.reset(Catalog(), Urgency(), {})
+        self.reset(Catalog(), {})
 
-    def reset(self, catalog: Catalog, urgency: Urgency, on_node: dict[int, dict[int, Endpoint]]) -> None:
+    def reset(self, catalog: Catalog, on_node: dict[int, dict[int, Endpoint]]) -> None:
         """Follow a feed that starts again with an empty catalog. `on_node` has its endpoints by slot and row."""
-        self._catalog, self._urgency, self._on_node = catalog, urgency, on_node
+        self._catalog, self._on_node = catalog, on_node
         self._topics_of_name: Index = {}
         self._names_of_topic: Index = {}
         self._services_of_job: Index = {}
@@ -268,8 +267,6 @@ class Views:
     def _mark_excerpts(self, endpoints: Iterable[Endpoint]) -> None:
         for endpoint in endpoints:
             self._mark(self.subscribers.get(endpoint.address, ()))
-            if self._urgency.has_selectors(namespace_of(endpoint.allocation)):
-                self._mark([endpoint.node])
 
     def _mark_followers(self, name: str, topics: Iterable[str]) -> bool:
         """Mark a name in the views that have one of these topics, and return whether there may be any."""
@@ -356,9 +353,7 @@ class Views:
         _relink(view.node, stopping, self._stopping_jobs, self._stopping_nodes)
         needed = {name: tuple(rows.values()) for name, rows in self._excerpted(store, view.node, topics).items()}
         for name in stopping:
-            # Any endpoint makes the node use the job's current labels.
-            count = 1 if self._urgency.has_selectors(namespace_of(name)) else 0
-            needed[name] = needed.get(name) or tuple(islice(catalog.endpoints.get(name, {}).values(), count))
+            needed.setdefault(name, ())
         for name, endpoints in needed.items():
             if name not in view.names and (endpoints or name in catalog.policies):
                 view.excerpts[name] = CatalogUpdate(
@@ -377,10 +372,6 @@ class Views:
         own_slot = store.nodes.slot_of.get(node)
         if own_slot is not None and self._catalog.policies:
             jobs = {store.job_of(row).id: {} for row in store.nodes.rows[own_slot]}
-            # A node takes a job's current labels from the catalog only if it has one of the job's endpoints.
-            for row, endpoint in self._on_node.get(own_slot, {}).items():
-                if self._urgency.has_selectors(namespace_of(endpoint.allocation)):
-                    jobs.setdefault(endpoint.job, {})[row] = endpoint
         for topic in topics:
             if topic.startswith(RULES_PREFIX):
                 jobs.setdefault(topic.removeprefix(RULES_PREFIX), {})

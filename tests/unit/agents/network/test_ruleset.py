@@ -21,7 +21,7 @@ from scheduler.model.containers.task import Task
 from scheduler.model.networking.catalog import Catalog, CatalogUpdate, Endpoint, JobEntry, Policy, Service, ServicePort
 from scheduler.model.networking.network import NodeSubnet
 from scheduler.model.types import Limits, NetworkRule, PortMapping, PortMatch, Requirement, Workload, matches
-from tests.support.catalogs import NODE, history
+from tests.support.catalogs import NODE, history, labels_of
 
 VIP = "242.64.0.1"
 WEB = Service("n", "web", VIP, (ServicePort(port=80), ServicePort(port=53, protocol="UDP")), ("n/web",))
@@ -80,7 +80,7 @@ def allowed(table: Table, direction: str, own: str, peer: str, protocol: str, po
 
 def model_allows(catalog: Catalog, direction: str, own: Endpoint, peer: Endpoint, protocol: str, port: int) -> bool:
     """Say what the policies mean, without indexes or sets."""
-    labels, peer_labels = catalog.job(own.job).all_labels(), catalog.job(peer.job).all_labels()
+    labels, peer_labels = (JobEntry(one.job, labels_of(one, catalog.job(one.job))).all_labels() for one in (own, peer))
     lists = [
         getattr(policy, direction)
         for policy in catalog.policies.values()

@@ -273,34 +273,39 @@ def test_starting_workload_loses_its_rules_only_if_its_job_has_none(has_rules: b
     run_virtually(main())
 
 
-def test_policy_selects_a_running_workload_by_its_current_labels() -> None:
+@pytest.mark.parametrize("bytes_per_s", [None, 0], ids=["whole", "partial"])
+@pytest.mark.parametrize("labels", [{"app": "sohp"}, {}], ids=["mistyped", "removed"])
+def test_policies_see_old_copies_with_their_own_labels(bytes_per_s: int | None, labels: dict[str, str]) -> None:
     async def main() -> None:
-        cluster, db = Cluster(bytes_per_s=0), LocalWorkload("default/db.0", 1, "10.192.9.2")
-        cluster.place("db", LAST, db.address, ports=[])
-        await cluster.wait()
-        policy = {"name": "deny", "ingress": [], "selector": {"matchLabels": {"tier": "secret"}}}
+        cluster = Cluster(bytes_per_s=bytes_per_s)
+        db = LocalWorkload("default/db.0", 1, "10.192.9.2", labels=(("app", "db"),))
+        cluster.place("db", LAST, db.address, ports=[], labels={"app": "db"})
+        cluster.place("web", address=ADDRESS, labels={"app": "shop"})
+        policy = {"name": "db", "ingress": [{"labels": {"app": "shop"}}], "selector": {"matchLabels": {"app": "db"}}}
         spec = resolve_network_policy(msgspec.convert(policy, NetworkPolicySpec))
         cluster.world.apply(commands.PutNetworkPolicy(spec))
-        for labels in ({}, {"tier": "secret"}, {}):
-            cluster.world.submit(job("db", ports=[], labels=labels))
-            await cluster.wait()
-            catalog = cluster.catalog()
-            assert bool(policies_of(catalog, db, catalog.policies.values())) == bool(labels)
+        await cluster.wait(2 * BATCH_S_MAX)
+        await subscribe(cluster, *rules_of(cluster.catalog(), LAST, db).enforcer.topics())
+        surge = {"rollingUpdate": {"maxUnavailable": 0, "maxSurge": 1}}
+        cluster.world.submit(job("db", ports=[], labels=labels, strategy=surge))
+        cluster.world.submit(job("web", labels=labels, strategy=surge))
+        cluster.world.plan(cluster.world.at("default/web.1", "a1"))
+        cluster.world.report("default/web.1", "running", address="10.192.0.3")
+        await cluster.wait(2 * BATCH_S_MAX)
+        table = rules_of(cluster.catalog(), LAST, db).table
+        assert db.address in table.elements("ingress"), "the old copy is still restricted"
+        assert list(table.elements("peers0")) == [ADDRESS]
 
     run_virtually(main())
 
 
 @pytest.mark.parametrize("bytes_per_s", [None, 0], ids=["whole", "partial"])
-@pytest.mark.parametrize("change", [{"ingress": []}, {"labels": {"tier": "secret"}}], ids=["rules", "labels"])
 @pytest.mark.parametrize("attempt", ["stopping", "lost", "unknown"])
-def test_workload_gets_new_rules_until_it_exits(bytes_per_s: int | None, change: dict[str, Any], attempt: str) -> None:
+def test_workload_gets_new_rules_until_it_exits(bytes_per_s: int | None, attempt: str) -> None:
     async def main() -> None:
         cluster, db = Cluster(bytes_per_s=bytes_per_s), LocalWorkload("default/db.1", 1, "10.192.9.2")
         world = cluster.world
         cluster.place("db", address=ADDRESS, ports=[], replicas=2)
-        if "labels" in change:
-            policy = {"name": "deny", "ingress": [], "selector": {"matchLabels": change["labels"]}}
-            world.apply(commands.PutNetworkPolicy(resolve_network_policy(msgspec.convert(policy, NetworkPolicySpec))))
         await cluster.wait()
         if attempt == "unknown":
             world.apply(commands.StopUnknown(LAST, ((db.allocation, 1),), world.now_ms))
@@ -315,7 +320,7 @@ def test_workload_gets_new_rules_until_it_exits(bytes_per_s: int | None, change:
         world.schedule()
         await cluster.wait()
         assert any(isinstance(message, Desired) and message.stops for message in cluster.wires[LAST].sent)
-        world.submit(job("db", ports=[], **change))
+        world.submit(job("db", ports=[], ingress=[]))
         await cluster.wait(2 * BATCH_S_MAX)
         catalog = cluster.catalog()
         assert policies_of(catalog, db, catalog.policies.values())

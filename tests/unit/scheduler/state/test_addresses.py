@@ -146,7 +146,10 @@ def test_job_entry_follows_the_labels_while_the_job_has_endpoints() -> None:
     world.report(WEB_0, "running", address="10.9.0.2")
     assert reader.read().jobs == {"default/web": JobEntry("default/web", (("app", "shop"),))}
     world.submit(job(ports=[]))
-    assert reader.read().jobs == {}
+    assert reader.read().jobs == {"default/web": JobEntry("default/web", earlier_labels=((("app", "shop"),),))}
+    assert CatalogReader(CatalogFeed(restored(world.state))).read().endpoints == reader.catalog.endpoints
+    world.submit(job(ports=[], labels={"app": "shop"}))
+    assert [endpoint.labels for endpoint in reader.read().of_job("default/web")] == [None]
     world.submit(job(ports=[], labels={"app": "blog"}))
     assert reader.read().job("default/web").all_labels()["app"] == "blog"
     world.ends(WEB_0)
