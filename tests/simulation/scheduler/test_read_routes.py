@@ -119,7 +119,8 @@ def test_read_token_sees_no_sensitive_value(api: Api) -> None:
 
     api.world.network.impair("split", [pair for n in REPLICAS[:2] for pair in ((n, "n3"), ("n3", n))], CUT)
     api.until(lambda: b"provisional" in api.ask("/v1/jobs", {"job": web("c"), "request_id": "lost"}).body)
-    responses = api.read_everything(reader, web("a"), at_us, only=r"/(jobs|explain)(/.*(name}|history|specification))?$")
+    paths = r"/(jobs|explain)(/.*(name}|history|specification))?$"
+    responses = api.read_everything(reader, web("a"), at_us, only=paths)
     assert all("provisional" in response for response in responses.values())
     assert canaries(responses) == set()
     api.until(lambda: api.ask("/v1/jobs", {"job": web("d"), "request_id": "won"}, via="n1").status == 200)
