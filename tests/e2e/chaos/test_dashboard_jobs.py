@@ -96,7 +96,7 @@ async def test_job_is_scaled_promoted_rolled_back_restarted_and_stopped(browser,
 
         await client.jobs.submit(job | {"replicas": 2, "env": {"WORD": "two"}})
         await press(page, "Versions")
-        for text in ("env.WORD: one", "+ env.WORD: two", "Rollout of version 3", "The canaries are ready"):
+        for text in ("env.WORD: one", "+ env.WORD: two", "Rollout of revision 3", "The canaries are ready"):
             await shows(page, text)
         assert [allocation.version for allocation in (await client.jobs.get("web")).allocations].count(3) == 1
         await confirm(page, "Promote", "Promote canaries", "Promoted version 3")
