@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from math import inf
+from typing import Any
 
 from scheduler.controllers.leader import Controller
 from scheduler.state.apply.jobs.deployment import candidates, rollout_due
@@ -39,7 +40,15 @@ def batches(store: StateStore, numbers: Iterable[int]) -> Iterator[list[int]]:
 
 
 class DeploymentController(Controller):
-    """Propose the next rollout step of each job when it is due."""
+    """Propose the next rollout step of each job when it is due.
+
+    Args:
+        absent: Returns the nodes without a session.
+    """
+
+    def __init__(self, *, absent: Callable[[], Sequence[str]] = tuple, **shared: Any) -> None:
+        super().__init__(**shared)
+        self._absent = absent
 
     def applied(self, index: int) -> None:
         """Wake the loop if a rollout or drain is in progress, or a job has a timer."""
@@ -55,7 +64,7 @@ class DeploymentController(Controller):
                 continue
             jobs, soonest_ms = candidates(self._state.store), inf
             for batch in batches(self._state.store, jobs):
-                command, due_ms = rollout_due(self._state.store, self._wall_ms(), batch)
+                command, due_ms = rollout_due(self._state.store, self._wall_ms(), batch, self._absent())
                 if command is not None:
                     await self._propose(command, "a rollout step was not committed")
                 soonest_ms = min(soonest_ms, inf if due_ms is None else due_ms)

@@ -511,9 +511,8 @@ class ProvisionalService:
         planned = planner.plan(now_ms, absent=absent, is_local=fork.is_available)
         if planned.placements:
             return Plan(planned.placements, replica, "provisional", now_ms, planned.ring_epoch)
-        return rollout_due(store, now_ms, [number for number in store.jobs.rolling if number in store.jobs.available])[
-            0
-        ]
+        rolling = [number for number in store.jobs.rolling if number in store.jobs.available]
+        return rollout_due(store, now_ms, rolling, absent)[0]
 
 
 def _merging_error() -> NoQuorum:

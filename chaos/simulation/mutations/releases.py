@@ -51,6 +51,17 @@ def newest_revision(self: AllocationRevisions, job: JobRecord, ordinal: int) -> 
 
 
 @mutation(
+    "silence-counts-as-ready",
+    replaces="scheduler.state.apply.jobs.deployment:_has_unconfirmed_copy",
+    checker="good-copies-return",
+    lesson="a copy that keeps crashing seems to stay up if its node is cut off between a start and the next exit",
+)
+def trust_silent_nodes(store: StateStore, job: JobRecord, absent: Sequence[str]) -> bool:
+    """Let ``minReadySeconds`` pass on a node that cannot report."""
+    return False
+
+
+@mutation(
     "added-replicas-skip-canary",
     replaces="scheduler.state.apply.jobs.deployment:_stable_revision",
     checker="canary-waits",

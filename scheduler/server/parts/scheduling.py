@@ -95,7 +95,7 @@ class Scheduling:
                 is_blind=blindness.has_unrecorded_time,
                 **shared,
             ),
-            DeploymentController(is_blind=blindness.is_outage, **shared),
+            DeploymentController(absent=self.worker.absent, is_blind=blindness.is_outage, **shared),
             PeriodicController(**shared),
             EvictionController(**shared),
             ReservationController(

@@ -63,7 +63,8 @@ def _differences(state: FSM, processes: Processes, catalogs: Mapping[str, Catalo
             service = catalog.services.get(name)
             if service is None and catalog.is_partial and not job.spec.is_available:
                 continue
-            is_due = bool(job.spec.workload.ports) and not job.stopped
+            specs = (job.spec, *store.jobs.outgoing_specs(job))
+            is_due = any(spec.workload.ports for spec in specs) and not job.stopped
             # A declared service may have the job's name. Only the job's implicit service comes and goes with it.
             if (service is None or service.is_own) and is_due != (service is not None):
                 verb = "lacks" if is_due else "still has"

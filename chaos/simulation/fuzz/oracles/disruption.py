@@ -150,6 +150,8 @@ class _Rollbacks:
             for allocation, epoch, _, state in event.sequence("reports"):
                 if state == "running" and (allocation, epoch) in model.attempts:
                     self._ready_s.setdefault(model.attempts[allocation, epoch], event.t)
+                elif state == "unready" and (allocation, epoch) in model.attempts:  # that progress is undone
+                    self._ready_s.pop(model.attempts[allocation, epoch], None)
         elif event.k == "roll" and event.has("back_to") and event.text("job") in model.jobs:
             yield from self._check_rollback(model.jobs[event.text("job")], event)
 

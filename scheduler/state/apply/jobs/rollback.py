@@ -30,6 +30,7 @@ from scheduler.state.views import cluster_view, request_for
 
 NODES_MAX: Final = 64
 """On how many nodes with free capacity the holds are evaluated."""
+_NODE_FAILURES: Final = (ExitReason.LOST, ExitReason.LEASE, ExitReason.NODE_FAULT, ExitReason.KILLED)
 
 
 def is_automatic(job: JobRecord) -> bool:
@@ -74,13 +75,27 @@ def is_at_fault(store: StateStore, job: JobRecord, unready: Sequence[int], now_m
     return bool(waiting) and _fails_to_fit(store, job, waiting[0], now_ms)
 
 
+def last_loss_ms(store: StateStore, job: JobRecord, ordinals: Sequence[int]) -> int:
+    """Return when a node's failure last displaced one of these allocations, in Unix milliseconds, or 0.
+
+    Its replacement may be placed at once. The time on the failed node would then count against the revision.
+    """
+    attempts, latest_ms = store.attempts, 0
+    for ordinal in ordinals:
+        for row, previous in pairwise(attempts.chain(job.newest_row(ordinal))):
+            end = attempts.exits.get(previous)
+            if end.reason in _NODE_FAILURES if end else attempts.lost_index[previous]:
+                latest_ms = max(latest_ms, attempts.placed_ms[row])
+    return latest_ms
+
+
 def _fails_to_run(store: StateStore, job: JobRecord, row: int) -> bool:
     """Return whether an attempt that is not ready has the current revision, and nothing else keeps it from running."""
     attempts = store.attempts
     if row == NONE or attempts.version[row] < job.revision_start or attempts.stop_index[row]:
         return False
     if (end := attempts.exits.get(row)) is not None:
-        return end.reason not in (ExitReason.LOST, ExitReason.LEASE, ExitReason.NODE_FAULT, ExitReason.KILLED)
+        return end.reason not in _NODE_FAILURES
     return attempts.state(row) is not AllocationState.UNKNOWN
 
 

@@ -618,3 +618,37 @@ def test_merge_keeps_the_good_copies_of_a_revision_that_only_the_fork_has_rolled
     cluster.now_ms = side.now_ms
     side.merge()
     assert cluster.serving() == {"2": 2}
+
+
+def test_second_bad_release_of_an_ordered_service_spares_a_copy_that_fails_for_a_moment() -> None:
+    cluster = Cluster(replicas=2, podManagementPolicy="OrderedReady")
+    cluster.release("bad")
+    cluster.unready |= {"1", "worse"}
+    cluster.settle(seconds=2)
+    cluster.release("worse")
+    cluster.unready.remove("1")
+    cluster.settle(seconds=5)
+    assert cluster.serving() == {"1": 1}
+    cluster.release("2")
+    assert cluster.serving() == {"2": 2}
+
+
+def test_rollout_waits_while_the_node_of_a_new_copy_is_silent() -> None:
+    cluster = Cluster(strategy=SURGE, minReadySeconds=5)
+    cluster.submit(cluster.file("2"))
+    cluster.settle(seconds=2)
+    node, later_ms = job_detail(cluster.state, WEB).allocations[-1].node, cluster.now_ms + 6_000
+    command, due_ms = rollout_due(cluster.state.store, later_ms, absent=[node])
+    assert (command, due_ms is None) == (None, False)
+    assert rollout_due(cluster.state.store, later_ms)[0] is not None
+
+
+def test_time_on_a_node_that_is_then_lost_does_not_count_towards_a_rollback() -> None:
+    cluster = Cluster(strategy=SURGE | {"auto_rollback": True})
+    cluster.release("bad")
+    cluster.lose(job_detail(cluster.state, WEB).allocations[-1].node)
+    cluster.nodes_act()
+    cluster.settle(seconds=DEADLINE_S - 5)
+    assert not cluster.was_rolled_back()
+    cluster.settle(seconds=10)
+    assert cluster.was_rolled_back()

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
+import msgspec
 import pytest
 
 from chaos.simulation.fuzz.faults import step_on
@@ -54,10 +57,12 @@ def plan(*load, faults=(), mishaps=()):
 FIRST, BAD_UPDATE = submit(START_MS, 1, GOOD), submit(UPDATE_MS, 2, BROKEN)
 REBOOTS = tuple(step_on("power-agent", UPDATE_MS + 2_000, 500, [node]) for node in PROFILE.agent_names)
 CANARY = ONE_AT_A_TIME | {"canary": 1}
+SILENT_NODE = Path(__file__).parents[3] / "seeds" / "crashing-copy-on-a-silent-node.json"
 PLANS = {
     "rollout-exceeds-budget": plan(FIRST, BAD_UPDATE),
     "shrinks-from-highest-index": plan(FIRST, BAD_UPDATE, scale(1)),
     "replacement-gets-newest-revision": plan(FIRST, BAD_UPDATE, faults=REBOOTS),
+    "silence-counts-as-ready": msgspec.json.decode(SILENT_NODE.read_bytes(), type=Plan),
     "added-replicas-skip-canary": plan(FIRST, submit(UPDATE_MS, 2, GOOD, strategy=CANARY), scale(5)),
     "any-stall-rolls-back": plan(
         submit(START_MS, 1, GOOD, **KINDS["database"][0]),
