@@ -177,6 +177,8 @@ class _Rollbacks:
         if job.was_available or not self._failed.isdisjoint(updated):
             return
         progress_s = [self._ready_s.get(attempt, 0.0) for attempt in updated if not attempt.was_lost]
+        if min_ready_s := job.file.get("minReadySeconds", 0):  # a copy that has not lasted that long is no progress
+            progress_s = [ready_s for ready_s in progress_s if ready_s + min_ready_s + CLOCK_SKEW_S <= event.t]
         start_s = max([job.revised_s, *progress_s])
         paused_s = sum(until_s - max(since_s, start_s) for since_s, until_s in self._paused if until_s > start_s)
         waited_s = event.t - start_s - paused_s
