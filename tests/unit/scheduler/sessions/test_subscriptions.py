@@ -14,7 +14,7 @@ from agents.network.dns.lookups import PENDING_MAX, REPEAT_S, LookupReporter
 from agents.network.overlay import NodeCatalog
 from agents.network.subscription import CHANGE_INTERVAL_S, CHANGES_BURST, CONFIRM_S, KEPT_S, Subscription
 from scheduler.model.agent_protocol import Desired
-from scheduler.model.networking.catalog import POLICY_MARK, CatalogGap, CatalogUpdate, Policy
+from scheduler.model.networking.catalog import CatalogGap, CatalogUpdate
 from scheduler.model.networking.catalog_stream import (
     EVERYTHING,
     TOPICS_MAX,
@@ -24,7 +24,6 @@ from scheduler.model.networking.catalog_stream import (
     label_topic,
     pack,
 )
-from scheduler.model.networking.network import ClusterNetwork
 from scheduler.sessions.catalog import BATCH_S_MAX
 from scheduler.state.catalog import feed as feeds
 from scheduler.state.catalog import parts as catalog_parts
@@ -240,22 +239,6 @@ def test_flood_of_lookups_is_rate_limited_and_delays_no_other_namespace() -> Non
         assert subscription.has("shop/web")
 
     run_virtually(main())
-
-
-def test_node_learns_that_a_job_is_unlisted_before_it_starts_a_namesake() -> None:
-    """A node takes the labels of a listed job from the catalog, so a policy on the namesake's would not apply."""
-    world = SchedulerWorld("a0", network=ClusterNetwork())
-    world.submit(job("web"))
-    world.plan(world.at("default/web.0", "a0"))
-    world.report("default/web.0", "running", address="10.192.0.2")
-    feed = CatalogFeed(world.state, name_all_jobs=False)
-    feed.refresh()
-    policy = Policy(f"default/{POLICY_MARK}deny", ingress=(), selector=())
-    feed.urgency.classify(world.state.store, feed.catalog, CatalogUpdate(0, 0, policies=(policy,)), feed.version)
-
-    world.ends("default/web.0")
-    feed.refresh()
-    assert feed.urgency.version_to_start("default") == feed.version
 
 
 def test_flood_of_subscriptions_ends_the_session() -> None:

@@ -525,7 +525,8 @@ def test_job_that_changes_shape_inherits_the_quota_of_its_lost_attempts(
             assert web.rollout.is_active
             assert "queued.0" not in started or kind == "gang", node
         else:
-            ordinals = store.jobs.by_id["default/web"].ordinals[:after]
+            # Under the full quota, a surge allocation may stand in for the last replica.
+            ordinals = [ordinal for ordinal in web.ordinals.tolist() if ordinal not in web.pending][:after]
             assert set(started) == {f"web.{ordinal}" for ordinal in ordinals}, node
             assert len(set(started)) == after
             assert restored(world.state).store.namespaces.usage.of("default")["cpu"] == 900
