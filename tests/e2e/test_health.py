@@ -74,7 +74,7 @@ def test_unready_revision_never_replaces_the_ready_one(cluster: CliCluster) -> N
     assert "(readiness probe failed: GET /ready returned 503)" in cluster.json("explain", "web")["reason"]
     cluster.json("job", "rollback", "web")
     assert wait_for(cluster, "web", lambda job: len(job["allocations"]) == 1)["allocations"] == [
-        before | {"version": 3}
+        before | {"version": 3, "revision": 3}
     ]
     cluster.json("stop", "web")
     wait_for(cluster, "web", lambda job: job["state"] == "stopped")
