@@ -281,7 +281,7 @@ def check_rollouts_end(state: FSM) -> str:
     """
     store = state.store
     for record in store.jobs:
-        if not record.rollout.is_active or not record.replicas or dict(record.spec.rules.labels) != LABELS:
+        if not record.rollout.is_active or not record.desired or dict(record.spec.rules.labels) != LABELS:
             continue
         rows = [row for row in record.wanted_rows.tolist() if row != NONE]
         is_down = record.admitted < record.replicas or any(

@@ -48,19 +48,25 @@ def follow_nodes(store: StateStore, job: JobRecord, slots: Iterable[int], index:
     """Give the job an allocation on each given node that should have one, and stop it on the other given nodes.
 
     If a rollout's revision could start on no node at all, that is probably a mistake. The job then keeps its nodes, so
-    the first replacement finds no place and the rollout stalls.
+    the first replacement finds no place and the rollout stalls. If it selects none, the job also gets the nodes that
+    its stable revision accepts. Otherwise each drain would cost it a copy for good.
     """
     pins, selected = list(job.system_slots), selected_nodes(store, job.spec)
-    is_stranded = False
+    is_stranded, fallback = False, None
     if job.rollout.is_active:
-        is_stranded = not any(_accepts(store, job, slot) for slot in np.flatnonzero(selected).tolist())
+        is_stranded = not any(_accepts(store, job.spec, slot) for slot in np.flatnonzero(selected).tolist())
         kept = np.array(list(job.ordinal_on), dtype=np.int64)
         slots = dict.fromkeys([*slots, *kept[~selected[kept]].tolist()])  # it may have been stranded until now
+        stable = store.jobs.active_specs(job)[-1]
+        if not selected.any() and stable.full_kind == job.spec.full_kind:
+            fallback = stable
     vacant = (ordinal for ordinal, slot in enumerate(job.system_slots) if slot == NONE)
     unused = (ordinal for ordinal in vacant if not store.is_live(job.newest_row(ordinal)))
     changed = []
     for slot in slots:
-        if is_stranded:
+        if fallback is not None and slot not in job.ordinal_on:
+            wanted = bool(selected_nodes(store, fallback)[slot]) and _accepts(store, fallback, slot)
+        elif is_stranded:
             wanted = slot in job.ordinal_on and not _must_leave(store, slot)
         else:
             wanted = bool(selected[slot]) and _belongs_on(store, job, slot)
@@ -100,11 +106,11 @@ def selected_nodes(store: StateStore, spec: ResolvedJob) -> Mask:
     return topology.cached_mask((spec.pool, spec.node_selector, terms), matching)
 
 
-def _accepts(store: StateStore, job: JobRecord, slot: int) -> bool:
-    """Return whether a selected node would take a new copy."""
+def _accepts(store: StateStore, spec: ResolvedJob, slot: int) -> bool:
+    """Return whether a selected node would take a new copy of a revision."""
     entry = store.nodes.entries[slot]
     is_open = entry.is_schedulable and slot not in store.nodes.removed
-    return is_open and not taints.untolerated(job.spec.tolerations, entry.all_taints())
+    return is_open and not taints.untolerated(spec.tolerations, entry.all_taints())
 
 
 def _belongs_on(store: StateStore, job: JobRecord, slot: int) -> bool:
@@ -112,7 +118,7 @@ def _belongs_on(store: StateStore, job: JobRecord, slot: int) -> bool:
 
     An existing copy stays on a node that is cordoned, lost or tainted. NoExecute taints evict it like any other.
     """
-    if _accepts(store, job, slot):
+    if _accepts(store, job.spec, slot):
         return True
     row = job.newest_row(job.ordinal_on.get(slot, NONE))
     return store.is_live(row) and not store.attempts.stop_index[row] and not _must_leave(store, slot)

@@ -188,6 +188,20 @@ def test_system_job_without_a_node_is_rolled_back() -> None:
     assert cluster.serving() == {"1": 3}
 
 
+@pytest.mark.parametrize("groups", [[["a1"], ["a2"], ["a3"]], [["a1", "a2", "a3"]]], ids=["in-turn", "at-once"])
+def test_system_job_returns_to_drained_nodes_while_its_release_selects_none(groups: list[list[str]]) -> None:
+    cluster = Cluster(**SYSTEM)
+    cluster.release("2", nodeSelector={"rol": "edge"})
+    for nodes in groups:
+        for node in nodes:
+            cluster.cordon(node, "draining")
+        cluster.settle(seconds=5)
+        uncordon(cluster)
+        cluster.settle(seconds=5)
+    cluster.settle(seconds=DEADLINE_S)
+    assert (cluster.serving(), cluster.rollout().phase) == ({"1": 2}, "stalled")
+
+
 def test_system_job_leaves_the_other_nodes_once_its_revision_has_one() -> None:
     cluster = Cluster(**SYSTEM)
     cluster.release("2", nodeSelector={"role": "edge"})
