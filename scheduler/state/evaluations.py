@@ -74,14 +74,19 @@ def _is_admitted(job: JobRecord, attempts: AttemptTable, ordinal: int) -> bool:
 
     In an ordered service, only first starts and the successors of stopped attempts wait for their turn. After an exit
     or a reboot, Kubernetes restarts the containers of the same pod, in any order. The replacements for a lost node do
-    not wait either: the earlier allocations may need them for a quorum to become ready again.
+    not wait either: the earlier allocations may need them for a quorum to become ready again. Nor does an allocation
+    that a rollout has yet to replace, because an earlier one may have a new revision that never becomes ready.
     """
     if ordinal < job.admitted:
         return True
     row = job.newest_row(ordinal)
     if ordinal >= job.progress.started or row == NONE or job.progress.recreating:
         return False
-    return not attempts.stop_index[row] or attempts.is_abandoned(row)
+    if not attempts.stop_index[row] or attempts.is_abandoned(row):
+        return True
+    # The rollout gives an allocation a later revision when it stops the attempt.
+    revision = job.revisions.item(ordinal) if ordinal < len(job.revisions) else 0
+    return 0 < revision <= attempts.version[row] < job.stored.revision_start
 
 
 def _undelayed_ms(job: JobRecord, attempts: AttemptTable, ordinal: int) -> int | None:

@@ -153,7 +153,7 @@ def _check_replacements(verdict: Verdict, events: list[Event], seen: str) -> Non
     """Check that a rollout of an `OrderedReady` job places a replacement only while all lower ordinals are ready.
 
     This covers the allocations that a rollout stopped and that then exited. An attempt on a lost node reports no exit,
-    and is replaced without waiting. `seen` names the replica, for the message.
+    and is replaced without waiting. So may a drained one. `seen` names the replica, for the message.
     """
     ordered: dict[str, Event] = {}  # by job, its latest submission if that is `OrderedReady`
     ready: dict[str, set[int]] = {}  # by allocation, the ready epochs; a migration has two
@@ -173,6 +173,8 @@ def _check_replacements(verdict: Verdict, events: list[Event], seen: str) -> Non
         elif event.k == "roll":
             stopped = [f"{event.text('job')}.{ordinal}" for ordinal in event.sequence("replaced")]
             has_exited |= dict.fromkeys(stopped, False)
+            for ordinal in event.sequence("moved"):
+                has_exited.pop(f"{event.text('job')}.{ordinal}", None)
             if event.text("job") in ordered:  # it cannot surge, so these are unready even before they exit
                 ready |= {allocation: set() for allocation in stopped}
             if event.has("back_to"):  # the restored specification is not traced again

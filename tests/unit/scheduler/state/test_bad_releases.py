@@ -647,6 +647,22 @@ def test_second_bad_release_of_an_ordered_service_spares_a_copy_that_fails_for_a
     assert cluster.serving() == {"2": 2}
 
 
+def drain(cluster: Cluster) -> None:
+    cluster.cordon(cluster.good_copy()[1], "draining")
+
+
+@pytest.mark.parametrize("event", [evict, drain])
+def test_good_copy_of_an_ordered_service_does_not_wait_for_a_broken_one(event: Callable[[Cluster], None]) -> None:
+    budget = {"rollingUpdate": {"maxUnavailable": 1 if event is evict else 2}}  # a drain needs some of it
+    cluster = Cluster(podManagementPolicy="OrderedReady", strategy=budget)
+    cluster.report("default/web.0", "running", ready=False)
+    cluster.release("bad")
+    assert cluster.versions()["default/web.0"] == "bad"
+    event(cluster)
+    cluster.settle(seconds=30)
+    assert cluster.serving() == {"1": 2}
+
+
 def test_rollout_waits_while_the_node_of_a_new_copy_is_silent() -> None:
     cluster = Cluster(strategy=SURGE, minReadySeconds=5)
     cluster.submit(cluster.file("2"))
