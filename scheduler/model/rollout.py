@@ -138,8 +138,9 @@ def next_step(
         return status
 
     # Choose the allocations that the update replaces (`rolled`).
-    order = _worst_first(fleet, ready)
-    canaries_left = update.canary - updated if update.canary and not promoted else count
+    picks_canaries = update.canary > 0 and not promoted
+    order = _worst_first(fleet, ready, picks_canaries=picks_canaries)
+    canaries_left = update.canary - updated if picks_canaries else count
     outdated = _first(old & (began_ms > 0 and phase is not Phase.CANARY), order, canaries_left)
     budget = update.unavailable_max - (count - _count(ready)) if update.is_rolling else count
     rolled = outdated if fleet.held is None else outdated & ~fleet.held
@@ -225,16 +226,18 @@ def _progress(
     return (Phase.STALLED if now_ms >= deadline_ms else Phase.ROLLING), deadline_ms
 
 
-def _worst_first(fleet: Fleet, ready: NDArray[np.bool_]) -> NDArray[np.intp]:
+def _worst_first(fleet: Fleet, ready: NDArray[np.bool_], *, picks_canaries: bool) -> NDArray[np.intp]:
     """Order the allocations for replacement: those that are not ready come first, starting with the latest revision.
 
     A fix then replaces the copies of the broken revision, and not those of the stable one that fail at the same time.
+    Canaries prefer the latest revision among the ready ones too, so that they replace earlier, unpromoted canaries.
     """
-    revisions = 1 if fleet.revisions is None else fleet.revisions
-    rank = np.where(ready, 0, -revisions)
+    rank = ready.astype(np.int64)
     if fleet.held is not None:  # so that a held allocation is not chosen as the canary
-        rank[fleet.held & ~ready] = 1
-    return np.argsort(rank, kind="stable")
+        rank[fleet.held & ~ready] = 2
+    revisions = 0 if fleet.revisions is None else fleet.revisions
+    latest_first = np.where((rank == 0) | picks_canaries, -revisions, 0)
+    return np.lexsort((latest_first, rank))  # it is stable, and its last key comes first
 
 
 def _first(wanted: NDArray[np.bool_], order: NDArray[np.intp], limit: int) -> NDArray[np.bool_]:

@@ -258,6 +258,15 @@ def test_canary_waits_for_its_promotion(event: Callable[[Cluster], None]) -> Non
     assert cluster.serving() == {"2": 5}
 
 
+def test_restart_replaces_the_waiting_canary_and_adds_no_other() -> None:
+    cluster = Cluster(strategy=ONE_AT_A_TIME | {"canary": 1})
+    cluster.report("default/web.1", "running", ready=False)
+    cluster.release("2")
+    assert cluster.apply(commands.RestartJob("default", "web", "restart", cluster.now_ms)).ok
+    cluster.settle(seconds=30)
+    assert (cluster.serving(), cluster.rollout().phase) == ({"1": 2, "2": 1}, "canary")
+
+
 def http(number: int) -> dict[str, Any]:
     return {"ports": [{"name": "http", "containerPort": number}]}
 
