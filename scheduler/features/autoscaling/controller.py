@@ -15,6 +15,7 @@ from collections import deque
 from collections.abc import Awaitable, Iterator, Sequence
 from contextlib import suppress
 from itertools import accumulate
+from statistics import fmean
 from typing import Final
 
 from msgspec.structs import replace
@@ -38,6 +39,7 @@ from scheduler.model.features.autoscaling import (
     Point,
 )
 from scheduler.model.features.traffic import TrafficReport
+from scheduler.model.types import Capacity
 from scheduler.state.apply.jobs.shrinking import shrinks_by_health
 from scheduler.state.catalog.parts import STEP_ENTRIES
 from scheduler.state.tables.jobs import JobRecord
@@ -270,7 +272,9 @@ class Autoscaler(Controller):
         # so that it never comes from the readings that it corrects.
         if ready and not demand.missing and not job.rollout.surge:
             tracked.cores_per_replica = demand.cores / len(ready)
-        tracked.metrics = tuple(self._read(job, metric, traffic, demand) for metric in policy.metrics)
+        # The requests of a revision that does not become ready say nothing about the copies that carry the load.
+        needs = [store.attempts.need(live[attempt]) for attempt in ready if job.has_revisions] or [job.need]
+        tracked.metrics = tuple(self._read(needs, metric, traffic, demand) for metric in policy.metrics)
         # Forecasts are made for the policy's first metric.
         load = None if tracked.metrics[0].missing else tracked.metrics[0].total
         if (predictor := self._histories.predictor(job)) is not None:
@@ -337,16 +341,17 @@ class Autoscaler(Controller):
             return None, None, None, None
         return traffic.requests_per_s, traffic.errors_per_s, traffic.concurrency, traffic.queued
 
-    def _read(self, job: JobRecord, metric: MetricTarget, traffic: Traffic, demand: Demand) -> MetricStatus:
+    def _read(self, needs: list[Capacity], metric: MetricTarget, traffic: Traffic, demand: Demand) -> MetricStatus:
+        """Return a metric's total and its target for one replica. A utilization refers to the mean of `needs`."""
         name, target = metric.name, float(metric.average_value or 0)
         if name in TRAFFIC_METRICS:
             total = traffic.requests_per_s if name == "requests" else traffic.concurrency + traffic.queued
             failing = "most requests fail" if name == "concurrency" and traffic.mostly_fails else ""
             return MetricStatus(name, UNITS[name], total, target, self._missing_gateways() or failing)
         if name == "cpu":
-            total, request = demand.cores, job.need.cpu_millicores / 1000
+            total, request = demand.cores, fmean(need.cpu_millicores for need in needs) / 1000
         else:
-            total, request = demand.memory_bytes, job.need.memory_bytes
+            total, request = demand.memory_bytes, fmean(need.memory_bytes for need in needs)
         target = target or request * (metric.average_utilization or 0) / 100
         return MetricStatus(name, UNITS[name], total, target, demand.missing)
 

@@ -13,6 +13,7 @@ import pytest
 
 from chaos.backends.protocols import NoResponse, NotSent
 from chaos.simulation.cluster import SimApi
+from chaos.simulation.fuzz.workloads.generator import NEVER_READY
 from chaos.simulation.os import kernel
 from chaos.simulation.world import World
 from testbed.sim.settings import REPLICAS, quiet
@@ -37,6 +38,7 @@ class Service:
         """Further fields of the job."""
         self.arguments: tuple[str, ...] = ()
         """Further arguments of its program."""
+        self.cpu = "100m"
         world.host("gateways").spawn("gateways", self._report)
 
     async def _report(self, machine: Any) -> None:
@@ -58,7 +60,7 @@ class Service:
         self.cluster.submit(
             "web", *sim_run("forever", 0, "obeys", "alone", "lean", "quiet"), *self.arguments, replicas=replicas,
             ports=[{"containerPort": 80}], autoscaling=policy | more if autoscaled else None,
-            resources={"requests": {"cpu": "100m", "memory": "64Mi"}, "limits": {"memory": "64Mi"}},
+            resources={"requests": {"cpu": self.cpu, "memory": "64Mi"}, "limits": {"memory": "64Mi"}},
             **{"on_disconnect": "keep"} | self.fields,
         )  # fmt: skip
 
@@ -127,6 +129,17 @@ def test_unready_low_index_does_not_prevent_a_scale_down(service: Service) -> No
     service.world.run_for(10)
     shown = service.cluster.call("GET", "/v1/jobs/default/web")
     assert (shown["replicas"], shown["counts"]["ready"]) == (1, 1)
+
+
+def test_utilization_refers_to_the_requests_of_the_copies_that_serve(service: Service) -> None:
+    metric = {"name": "cpu", "averageUtilization": 100}  # a simulated workload uses all of its 100m
+    service.fields["strategy"] = {"rollingUpdate": {"maxUnavailable": 0, "maxSurge": 1}}
+    service.submit(metric, replicas=2)
+    service.reaches(2, within_s=10)
+    service.cpu, service.fields["readinessProbe"], service.arguments = "400m", PROBE, (NEVER_READY,)
+    service.submit(metric | {"averageUtilization": 25}, maxReplicas=4)
+    service.world.run_for(30)
+    assert service.cluster.call("GET", "/v1/jobs/default/web")["counts"]["ready"] == 4
 
 
 def test_job_that_becomes_autoscaled_sees_the_traffic_that_was_reported_before(service: Service) -> None:
