@@ -420,7 +420,7 @@ class CatalogFeed:
         slots: dict[int, None] = {}
         for name in names:
             job, before = store.jobs.get(name), self._canaries.pop(name, None)
-            if job is not None and (after := canary_versions(store, job)) is not None:
+            if job is not None and (after := canary_versions(job)) is not None:
                 self._canaries[name] = after
             if job is not None and before != self._canaries.get(name):
                 slots.update(dict.fromkeys(sorted(job.per_node)))

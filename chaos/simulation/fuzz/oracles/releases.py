@@ -259,7 +259,7 @@ def _awaits_promotion(service: Service) -> bool:
         for before, version in pairwise(service.versions)
         if release_of(version.file) != release_of(before.file) or version.cause == "rollback"
     ]
-    if "canary" not in service.file["strategy"] or not changes or changes[-1].cause == "auto_rollback":
+    if "canary" not in service.file["strategy"] or not changes or changes[-1].cause in ("rollback", "auto_rollback"):
         return False
     return all(at_s < changes[-1].period.start_s for at_s in service.promotions_s)
 

@@ -267,6 +267,16 @@ def test_restart_replaces_the_waiting_canary_and_adds_no_other() -> None:
     assert (cluster.serving(), cluster.rollout().phase) == ({"1": 2, "2": 1}, "canary")
 
 
+@pytest.mark.parametrize("release", ["bad", "2"])
+@pytest.mark.parametrize("strategy", [ONE_AT_A_TIME, SURGE])
+def test_submitting_the_stable_file_again_removes_the_canary(strategy: dict[str, Any], release: str) -> None:
+    cluster = Cluster(strategy=strategy | {"canary": 1})
+    cluster.release(release)
+    cluster.release("1")
+    cluster.settle(seconds=30)
+    assert (cluster.serving(), cluster.rollout().phase) == ({"1": 3}, "done")
+
+
 def http(number: int) -> dict[str, Any]:
     return {"ports": [{"name": "http", "containerPort": number}]}
 
