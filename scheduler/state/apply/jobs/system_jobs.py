@@ -48,8 +48,8 @@ def follow_nodes(store: StateStore, job: JobRecord, slots: Iterable[int], index:
     """Give the job an allocation on each given node that should have one, and stop it on the other given nodes.
 
     If a rollout's revision could start on no node at all, that is probably a mistake. The job then keeps its nodes, so
-    the first replacement finds no place and the rollout stalls. If it selects none, the job also gets the nodes that
-    its stable revision accepts. Otherwise each drain would cost it a copy for good.
+    the first replacement finds no place and the rollout stalls. It also gets the nodes that its stable revision
+    accepts. Otherwise each drain would cost it a copy for good.
     """
     pins, selected = list(job.system_slots), selected_nodes(store, job.spec)
     is_stranded, fallback = False, None
@@ -58,7 +58,7 @@ def follow_nodes(store: StateStore, job: JobRecord, slots: Iterable[int], index:
         kept = np.array(list(job.ordinal_on), dtype=np.int64)
         slots = dict.fromkeys([*slots, *kept[~selected[kept]].tolist()])  # it may have been stranded until now
         stable = store.jobs.active_specs(job)[-1]
-        if not selected.any() and stable.full_kind == job.spec.full_kind:
+        if is_stranded and stable.full_kind == job.spec.full_kind:
             fallback = stable
     vacant = (ordinal for ordinal, slot in enumerate(job.system_slots) if slot == NONE)
     unused = (ordinal for ordinal in vacant if not store.is_live(job.newest_row(ordinal)))
