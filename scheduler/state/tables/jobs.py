@@ -137,7 +137,7 @@ class JobStatus(Struct, frozen=True, gc=False, array_like=True):
     awaited: tuple[str, ...] = ()
     """The dependencies that the job waits for. Nothing is placed until this is empty."""
     kept_from: int = 0
-    """With `OnDelete`, the first version whose attempts are not replaced. 0 if that is the revision's own."""
+    """With `OnDelete`, the oldest version that an allocation may still have. 0 if that is the revision's own."""
 
 
 class RolloutProgress(Struct, frozen=True, gc=False, array_like=True):
@@ -628,7 +628,7 @@ class JobTable:
         self.awaited_by: dict[str, dict[str, None]] = {}
         """The IDs of the jobs that wait for a dependency, by its ID."""
         self.rolling: dict[int, None] = {}
-        """Numbers of the jobs with a rollout in progress or with surge allocations."""
+        """Numbers of the jobs with a rollout in progress, surge allocations or revisions that `OnDelete` keeps."""
         self.timers: dict[int, int] = {}
         """`JobRecord.timer_ms` by job number, for the jobs that have one."""
         self.touched: dict[int, None] = {}
@@ -793,7 +793,8 @@ class JobTable:
         set_member(self.system, record.number, record.is_system and not record.stopped)
         for name in record.status.awaited:
             self.awaited_by.setdefault(name, {})[record.id] = None
-        set_member(self.rolling, record.number, record.rollout.is_active or record.rollout.surge > 0)
+        is_rolling = (record.has_revisions or record.rollout.surge > 0) and not record.stopped
+        set_member(self.rolling, record.number, is_rolling)
         if record.timer_ms:
             self.timers[record.number] = record.timer_ms
         else:
@@ -813,7 +814,10 @@ class JobTable:
         self.needed.put(record.number, self.active_specs(record))
 
     def outgoing_specs(self, record: JobRecord) -> list[ResolvedJob]:
-        """Return the earlier revisions that allocations have during a rollout, oldest first."""
+        """Return the earlier revisions that allocations have, oldest first. `OnDelete` only records the oldest."""
+        if record.status.kept_from and not record.stopped:
+            history = self.revisions.get(record.number) or ()
+            return [revision.spec for revision in history if revision.last_version >= record.status.kept_from]
         if not record.rollout.revisions:
             return []
         revisions = sorted(dict.fromkeys(revision for revision, _ in record.rollout.revisions))
@@ -823,9 +827,11 @@ class JobTable:
         """Return the specifications that the job may still start attempts with, without being changed by a user.
 
         During a rollout, these are the revisions back to the last stable one: they may still run, and an automatic
-        rollback may return to them.
+        rollback may return to them. With `OnDelete`, they are the `outgoing_specs`.
         """
         specs = [] if record.stopped else [record.spec]
+        if record.status.kept_from:
+            specs += reversed(self.outgoing_specs(record))
         for revision in reversed(self.revisions.get(record.number) or ()) if record.rollout.is_active else ():
             specs.append(revision.spec)
             if revision.stable:
