@@ -276,7 +276,8 @@ class Zone:
     def _srv(self, service: Service, prefix: list[str] | None) -> list[str]:
         """Return the SRV records of the port that `prefix` names, or of all ports."""
         name = f"{service.name}.{service.namespace}.svc.{DOMAIN}."
-        ports = [port for port in service.ports if prefix in (None, [f"_{port.name}", f"_{port.protocol.lower()}"])]
+        named = service.ports if prefix is None else (*service.ports, *service.renamed_ports)
+        ports = [port for port in named if prefix in (None, [f"_{port.name}", f"_{port.protocol.lower()}"])]
         if service.address or not ports:
             return [f"0 100 {port.port} {name}" for port in ports]
         records = []

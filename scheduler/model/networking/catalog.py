@@ -150,6 +150,8 @@ class Service(Struct, frozen=True):
     """The IDs of the jobs whose endpoints it uses, sorted."""
     publish_not_ready: bool = False
     allocation_index: int | None = None
+    renamed_ports: tuple[ServicePort, ...] = ()
+    """Some of the `ports` under the names that they have in a revision that is being replaced."""
 
     @property
     def id(self) -> str:
@@ -532,7 +534,7 @@ class Catalog(Struct, eq=False):
     def port_of(self, namespace: str, backend: Backend) -> tuple[Service, ServicePort] | None:
         """Return the service and TCP port that a backend of a route in `namespace` names, if they exist."""
         service = self.services.get(f"{namespace}/{backend.service}")
-        for port in service.ports if service else ():
+        for port in (*service.ports, *service.renamed_ports) if service else ():
             if service and port.protocol == "TCP" and backend.port in (None, port.port, port.name):
                 return service, port
         return None

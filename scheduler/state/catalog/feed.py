@@ -560,7 +560,10 @@ class CatalogFeed:
             )
         if job is None or job.stopped or not (ports := _own_ports(job, store.jobs.outgoing_specs(job))):
             return None
-        return Service(job.namespace, job.name, format_address(row.address), ports, (name,))
+        # A virtual IP can have only one entry for each number. The newest revision names it.
+        numbered = tuple({(port.port, port.protocol): port for port in ports}.values())
+        renamed = tuple(port for port in dict.fromkeys(ports) if port not in numbered)
+        return Service(job.namespace, job.name, format_address(row.address), numbered, (name,), renamed_ports=renamed)
 
     def _kinds_of(self, service: Service) -> list[tuple[Endpoint, int]]:
         if (ordinal := service.allocation_index) is None:
@@ -634,12 +637,12 @@ def describe_endpoint(store: StateStore, service: Service, endpoint: Endpoint) -
     )
 
 
-def _own_ports(job: JobRecord, outgoing: Sequence[ResolvedJob]) -> tuple[ServicePort, ...]:
-    """Return the ports of a job's own service. Those of the `outgoing` revisions stay, because their copies serve."""
+def _own_ports(job: JobRecord, outgoing: Sequence[ResolvedJob]) -> list[ServicePort]:
+    """Return the ports of a job's own service, after those of the `outgoing` revisions, whose copies still serve."""
     mappings = [port for spec in (*outgoing, job.spec) for port in spec.workload.port_mappings()]
     numbers = Counter(name for name, _ in dict.fromkeys((port.name, port.container_port) for port in mappings))
-    unique = {
-        (port.container_port, port.protocol): ServicePort(
+    return [
+        ServicePort(
             name=port.name,
             port=port.container_port,
             protocol=port.protocol,
@@ -647,8 +650,7 @@ def _own_ports(job: JobRecord, outgoing: Sequence[ResolvedJob]) -> tuple[Service
             target_port=port.name if outgoing and port.name and numbers[port.name] > 1 else None,
         )
         for port in mappings
-    }
-    return tuple(unique.values())
+    ]
 
 
 def _kind(endpoint: Endpoint) -> Endpoint:

@@ -17,11 +17,12 @@ from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
 from scheduler.model.networking.catalog import ServicePort, ServiceSpec
 from scheduler.model.networking.routes import Backend
-from scheduler.model.types import ResolvedJob
+from scheduler.model.types import ResolvedJob, Taint, TaintEffect
 from scheduler.state.apply.jobs.deployment import rollout_due
 from scheduler.state.apply.jobs.history import REVISIONS_KEPT
 from scheduler.state.catalog.feed import CatalogFeed
 from scheduler.state.tables.jobs import NO_REVISIONS
+from scheduler.state.tables.secrets import users
 from tests.support.scheduler.forks import ForkedWorld, decisions
 from tests.support.scheduler.rollouts import WEB, RolloutWorld
 from tests.support.scheduler.scheduler_world import BAD, STOPPED, SchedulerWorld, job
@@ -29,6 +30,7 @@ from tests.support.scheduler.state_queries import job_detail
 
 ONE_AT_A_TIME = {"rollingUpdate": {"maxUnavailable": 1, "maxSurge": 0}}
 SURGE = {"rollingUpdate": {"maxUnavailable": 0, "maxSurge": 1}}
+ON_DELETE = {"type": "OnDelete"}
 ROLLS_BACK = ONE_AT_A_TIME | {"auto_rollback": True}
 SYSTEM: dict[str, Any] = {"kind": "system", "replicas": None, "on_disconnect": None, "strategy": None}
 DEADLINE_S = 20
@@ -189,9 +191,14 @@ def test_system_job_without_a_node_is_rolled_back() -> None:
 
 
 @pytest.mark.parametrize("groups", [[["a1"], ["a2"], ["a3"]], [["a1", "a2", "a3"]]], ids=["in-turn", "at-once"])
-def test_system_job_returns_to_drained_nodes_while_its_release_selects_none(groups: list[list[str]]) -> None:
-    cluster = Cluster(**SYSTEM)
-    cluster.release("2", nodeSelector={"rol": "edge"})
+@pytest.mark.parametrize("mistake", [{"nodeSelector": {"rol": "edge"}}, {"tolerations": []}])
+def test_system_job_returns_to_drained_nodes_while_its_release_fits_none(
+    mistake: dict[str, Any], groups: list[list[str]]
+) -> None:
+    cluster = Cluster(**SYSTEM, tolerations=[{"key": "edge", "operator": "Exists"}])
+    for node in ("a1", "a2", "a3"):
+        cluster.apply(commands.SetNodeTaints(node, (Taint("edge", "", TaintEffect.NO_SCHEDULE),), (), cluster.now_ms))
+    cluster.release("2", **mistake)
     for nodes in groups:
         for node in nodes:
             cluster.cordon(node, "draining")
@@ -282,21 +289,52 @@ def http(number: int) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("change", [http(8081), {"ports": []}, {"labels": {"app": "wbe"}}])
-def test_old_copies_keep_their_traffic(change: dict[str, Any]) -> None:
+@pytest.mark.parametrize("strategy", [SURGE, ON_DELETE])
+def test_old_copies_keep_their_traffic(strategy: dict[str, Any], change: dict[str, Any]) -> None:
     def targets() -> list[int]:
         feed.refresh()
         backends = Backend(service="web"), Backend(service="web", port=8080), Backend(service="front")
         return [len(feed.catalog.targets("default", backend)) for backend in backends]
 
-    cluster = Cluster(strategy=SURGE, **http(8080))
+    cluster = Cluster(strategy=strategy, **http(8080))
     feed = CatalogFeed(cluster.state)
     cluster.release("bad", **change)
     front = ServiceSpec(name="front", selector={"app": "web"}, ports=(ServicePort(port=8080),))
     cluster.apply(commands.PutService(front))
     assert targets() == [3, 3, 3]
     cluster.unready.clear()
+    if strategy is ON_DELETE:
+        for node in ("a1", "a2", "a3"):
+            cluster.lose(node)
+            cluster.settle(seconds=5)
+            cluster.register(node, incarnation="i2", boot="b2")
     cluster.settle(seconds=30)
+    assert cluster.serving() == {"bad": 3}
     assert 0 in targets()
+
+
+def test_secret_counts_as_used_while_on_delete_keeps_a_copy_that_needs_it() -> None:
+    cluster = Cluster(strategy=ON_DELETE, replicas=1, envFrom=[{"secretRef": {"name": "login"}}])
+    cluster.release("2", envFrom=[])
+    assert list(users(cluster.state.store.jobs).values()) == [[WEB]]
+    lose_node(cluster)
+    cluster.settle(seconds=30)
+    assert cluster.serving() == {"2": 1}
+    assert users(cluster.state.store.jobs) == {}
+
+
+def test_route_reaches_the_old_copies_by_a_port_name_that_the_release_has_changed() -> None:
+    def targets() -> list[int]:
+        feed.refresh()
+        return [len(feed.catalog.targets("default", Backend(service="web", port=name))) for name in ("http", "web")]
+
+    cluster = Cluster(strategy=SURGE, **http(8080))
+    feed = CatalogFeed(cluster.state)
+    cluster.release("bad", ports=[{"name": "web", "containerPort": 8080}])
+    assert targets() == [3, 3]
+    cluster.unready.clear()
+    cluster.settle(seconds=30)
+    assert targets() == [0, 3]
 
 
 def test_added_replicas_run_the_stable_revision_until_the_new_one_is_ready() -> None:
