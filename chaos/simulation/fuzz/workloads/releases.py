@@ -32,6 +32,8 @@ DEADLINE_S: Final = 6
 STALLED_MS: Final = 1_000 * DEADLINE_S + 1_500
 LAST_STEP_SHARE: Final = 0.2
 """How often a step is the last one of its job. A later release would repair what went wrong."""
+ROLLBACK_SHARES: Final = {"daemon": 0.6, "exclusive": 0.1}
+"""How often these jobs have `auto_rollback`. It would end the stall of `exclusive` before the user's remedy does."""
 
 File = dict[str, Any]
 
@@ -101,7 +103,7 @@ class ReleaseLoad:
         names = rng.sample(list(KINDS), JOBS)
         for name in names:
             self._add_job(name)
-        for event in rng.sample(("drain", "preemption", "reboot", "lost node"), rng.randint(0, 3)):
+        for event in rng.sample(("drain", "preemption", "reboot", "lost node"), rng.choice((0, 0, 1, 2, 3, 3))):
             self._add_node_event(event)
         if "available" in names and rng.random() < 0.4:
             self._add_partition()
@@ -137,7 +139,8 @@ class ReleaseLoad:
                     self._call(at_ms, "scale", name, limit=file["replicas"])
                 else:
                     self._call(at_ms, "submit", name, job=file)
-            if at_ms > first_step_ms and rng.random() < LAST_STEP_SHARE:
+            is_remedy = step == "allow unavailable" and "affinity" in file
+            if is_remedy or (at_ms > first_step_ms and rng.random() < LAST_STEP_SHARE):
                 return
             step = rng.choice(_next_steps(file))
             # A user changes the strategy after seeing the rollout stall.
@@ -146,7 +149,7 @@ class ReleaseLoad:
     def _first_file(self, name: str) -> File:
         rng, (fields, strategies) = self._rng, KINDS[name]
         strategy = rng.choice(STRATEGIES[rng.choice(strategies)])
-        if "type" not in strategy and rng.random() < (0.6 if name == "daemon" else 0.3):
+        if "type" not in strategy and rng.random() < ROLLBACK_SHARES.get(name, 0.3):
             strategy = strategy | {"auto_rollback": True}
         file: File = {
             "name": name,
