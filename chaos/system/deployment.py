@@ -24,9 +24,9 @@ from chaos.system.logs import last_lines
 from chaos.system.rollouts import ALIVE, Rollouts
 from chaos.system.schema import System
 from chaos.system.waiting import Obstacle, Wait
+from chaos.trace.attempts import ReplicaOrdinals
 from chaos.trace.excerpt.namespaces import hide_in_message
 from chaos.trace.members import job_of
-from chaos.trace.ordinals import ReplicaOrdinals
 from chaos.trace.sentence import pluralise
 from chaos.verdict.stalls import now_s
 from cluster.serialization.encoding import without_defaults

@@ -9,10 +9,10 @@ import signal
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
+from chaos.trace.attempts import ReplicaOrdinals
 from chaos.trace.events import Event, Trace
 from chaos.trace.faults import FaultInterval
 from chaos.trace.members import job_of, member_name
-from chaos.trace.ordinals import ReplicaOrdinals
 from chaos.verdict.crash_evidence import CrashEvidence, Gap, Sign
 from scheduler.model.types import ExitReason
 from scheduler.state.apply.clock_steps import HLC_COUNTER_BITS

@@ -20,7 +20,7 @@ from cluster.errors import UnsafePath
 DEPTH: Final = 3
 """How many levels of a directory are searched by default. Further down, a cluster keeps its workloads' own links."""
 _SYSTEM_DIRECTORIES: Final = ("/", "/dev", "/home", "/run", "/var", "/var/lib", "/var/log")
-"""Their entries belong to the machine. That does not hold further down: CI systems keep projects below /var/lib."""
+"""The machine owns the entries of these. That does not hold further down: CI systems keep projects below /var/lib."""
 _OWN_DIRECTORIES: Final = ("PWD", "HOME", "TMPDIR")
 
 

@@ -10,11 +10,11 @@ from typing import Any
 
 from chaos.checkers.agent_processes import AttemptId, attempt_of
 from chaos.checkers.base import REFS_MAX, Finding, Rule, Verdict
+from chaos.trace.attempts import ReplicaOrdinals
 from chaos.trace.capacity import Allocatable
 from chaos.trace.events import Event, Incarnation, Trace
 from chaos.trace.faults import known_faults
 from chaos.trace.migrations import COMMITTED_PHASES, is_destination
-from chaos.trace.ordinals import ReplicaOrdinals
 from chaos.trace.provisional import fork_events, is_adopted_between, log_position
 from chaos.trace.raft_state import STATE_REPLACED, AppliedRanges, snapshot_installs
 from scheduler.model.networking.catalog import DYNAMIC_PORTS

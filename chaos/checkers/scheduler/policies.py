@@ -13,11 +13,10 @@ from typing import Any
 from chaos.checkers.agent_processes import OUT_OF_SERVICE
 from chaos.checkers.base import Finding, Rule, Verdict
 from chaos.checkers.scheduler.placement import applied_from_start
-from chaos.trace.attempts import all_attempts
+from chaos.trace.attempts import ReplicaOrdinals, all_attempts
 from chaos.trace.events import Event, Trace
 from chaos.trace.faults import known_faults
 from chaos.trace.migrations import COMMITTED_PHASES, is_destination
-from chaos.trace.ordinals import ReplicaOrdinals
 from chaos.trace.provisional import log_position
 from scheduler.model.provisional import is_provisional
 

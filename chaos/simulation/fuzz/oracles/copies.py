@@ -63,7 +63,7 @@ class Copy:
 
     @property
     def ordinal(self) -> int:
-        """Its allocation's index."""
+        """The index of its allocation."""
         return int(self.allocation.rpartition(".")[2])
 
     def was_ever_ready(self, start_s: float, end_s: float) -> bool:

@@ -25,9 +25,9 @@ from chaos.simulation.fuzz.workloads.generator import Call, qualified_name
 from chaos.simulation.fuzz.workloads.job_fields import CONFIG_MAP, CONFIG_VARIABLE, LABELS
 from chaos.simulation.images import DIGEST_VARIABLE
 from chaos.simulation.os.kernel import Workload
+from chaos.trace.attempts import ReplicaOrdinals
 from chaos.trace.events import Event, Trace
 from chaos.trace.faults import fault_intervals
-from chaos.trace.ordinals import ReplicaOrdinals
 
 CHECKER: Final = "revisions"
 

@@ -12,10 +12,10 @@ from enum import Enum, auto
 from typing import Any, Final
 
 from chaos.simulation.fuzz.workloads.generator import Call
+from chaos.trace.attempts import ReplicaOrdinals
 from chaos.trace.capacity import Allocatable
 from chaos.trace.events import Event
 from chaos.trace.migrations import stopped_epochs
-from chaos.trace.ordinals import ReplicaOrdinals
 
 CPU: Final = "cpu_millicores"
 _COMMITTED: Final = frozenset(

@@ -10,8 +10,8 @@ from typing import Final
 
 from chaos.simulation.fuzz.oracles.timeline import CPU, Attempt, Cause, ClusterModel, File, Job, changed_fields
 from chaos.simulation.profile import Profile
+from chaos.trace.attempts import ReplicaOrdinals
 from chaos.trace.events import Event
-from chaos.trace.ordinals import ReplicaOrdinals
 
 REPLACEMENT_S: Final = 1.0
 """A replacement that has lost its place, but gets another this soon, has not waited."""
