@@ -199,6 +199,8 @@ class RunningAllocations:
             self.needed[job] = event
         else:
             self.needed.pop(job, None)
+        if event.get("do") == "stop":  # the job may be submitted again before its attempts have exited
+            self._stop([f"{job}.{ordinal}" for ordinal in ReplicaOrdinals.of(event).listed(self._surge.get(job, 0))])
         if event.has("replicas"):
             self._scaled(job, ReplicaOrdinals.of(event))
 

@@ -1,10 +1,10 @@
-"""The `rollout-limits` checker tells a change of scale from a new revision."""
+"""The `rollout-limits` checker tells a change of scale or a stop from a new revision."""
 
 from __future__ import annotations
 
 import pytest
 
-from chaos.checkers.scheduler.policies import _Rollout
+from chaos.checkers.scheduler.policies import _Rollout, rollout_limits
 from chaos.trace.events import trace_of
 from tests.support.traces.builder import TraceBuilder
 from tests.support.traces.long_run import records
@@ -25,3 +25,19 @@ def test_scaling_does_not_make_a_new_allocation_ready_early(outcome: str, is_rea
         rollout._is_ready("default/web.0", 74, now_s=6.2, began=began, margin_s=0, is_old=rollout.revision_index > 74)
         is is_ready
     )
+
+
+@pytest.mark.parametrize("was_stopped", [False, True])
+def test_rollout_is_not_blamed_for_a_copy_that_a_stop_has_already_ended(was_stopped: bool) -> None:
+    builder = TraceBuilder()
+    replica = builder.start("n1", "00000001")
+    replica.line("job", do="submit", job="default/web", index=1, version=1, replicas=2)
+    replica.line("place", do="bind", allocation="default/web.0", node="a1", index=2, epoch=2)
+    replica.line("status", index=3, node="a1", reports=[["default/web.0", 2, 1, "running"]])
+    if was_stopped:
+        replica.line("job", do="stop", job="default/web", index=4, version=1, replicas=2)
+        replica.line("job", do="submit", job="default/web", index=5, version=2, replicas=2)
+    rolls = {"replicas": 2, "unavailable_max": 1, "ready_ms": 0, "canary": 0, "surge_max": 0}
+    replica.line("job", do="submit", job="default/web", index=6, version=3, replicas=2, rolls=rolls)
+    replica.line("roll", job="default/web", index=6, version=3, phase="rolling", replaced=[0])
+    assert rollout_limits(trace_of(records(builder))).ok is was_stopped
