@@ -71,7 +71,9 @@ def identity_options(command: Callable[..., Any]) -> Callable[..., Any]:
             envvar="SKERRY_JOIN_TOKEN",
             help="Enrol with this token, unless --tls-dir holds a valid certificate.  [env: SKERRY_JOIN_TOKEN]",
         ),
-        click.option("--tls-dir", help="Directory for the key and certificate.  [config: security.tls_dir]"),
+        click.option(
+            "--tls-dir", type=DaemonPath(), help="Directory for the key and certificate.  [config: security.tls_dir]"
+        ),
     ):
         command = option(command)
     return command

@@ -81,6 +81,8 @@ def plant(name: str, target: Path) -> None:
         ("policy train chaos.toml --cluster=chaos.toml", "policy.json"),
         ("agent --dir=data/a1", "data"),
         ("replica --dir=data/n1", "data"),
+        ("agent --dir=data --tls-dir=tls", "tls"),
+        ("replica --dir=data --tls-dir=keys/n1", "keys"),
     ],
 )
 def test_planted_link_is_refused(command: str, link: str, target: str, victim: Victim, capsys) -> None:
