@@ -6,7 +6,7 @@ import contextlib
 import os
 import signal
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final
 
@@ -318,6 +318,8 @@ class Runtime:
 
     def start(self) -> None:
         """Execute the effects of recovery, and start watching the adopted processes."""
+        # A zombie is adopted for its exit status. It can be hours old if PID 1 of a container reaps nothing.
+        self._found_dead.update(self._unnoticed_exits())
         for effect in self._core.recovery_effects():
             self._execute(effect)
         for name in self._orphan_cgroups:
@@ -325,6 +327,16 @@ class Runtime:
         for handle in list(self._handles.values()):
             self._watch(handle)
         self._set_timer()
+
+    def _unnoticed_exits(self) -> Iterator[tuple[Key, int]]:
+        """Yield the key and the restart count of each run that has exited, but is still taken to be running."""
+        for key, handle in self._handles.items():
+            meta = self._core.running(key)
+            if meta is None or handle.main_gone or key in self._awaiting_status_ns:
+                continue
+            stat = self._kernel.stat(handle.pid)
+            if stat is None or stat.has_exited:
+                yield key, meta.restarts
 
     def dispatch(self, event: events.Event) -> None:
         """Apply an event and execute its effects. Events raised by those effects are queued, not nested."""
@@ -511,10 +523,13 @@ class Runtime:
 
     def _trace(self, effect: events.Announce) -> None:
         record, health = effect.record, effect.record.health
+        is_found_dead = ((record.allocation, record.epoch), record.restarts) in self._found_dead
+        if effect.kind == "adopted" and is_found_dead:
+            return  # in a trace, an adoption proves that the process still ran
         details: dict[str, object] = {}
         if effect.kind == "exited":
             details["exit"] = msgspec.to_builtins(record.exit)
-            if ((record.allocation, record.epoch), record.restarts) in self._found_dead:
+            if is_found_dead:
                 details["found_dead"] = True
             if exited_ns := self._awaiting_status_ns.pop((record.allocation, record.epoch), 0):
                 details["late_ms"] = (self._loop.now_ns() - exited_ns) // 1_000_000

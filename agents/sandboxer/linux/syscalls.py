@@ -387,11 +387,17 @@ class ProcessStat:
     """Start time in clock ticks since boot. With the boot ID and PID, it identifies a process uniquely."""
     wait_status: int
     """Wait status of a zombie, if the reader has ptrace access. Otherwise 0."""
+    threads: int = 1
 
     @property
     def zombie(self) -> bool:
         """Whether the process has exited but has not been reaped."""
         return self.state in "ZX"
+
+    @property
+    def has_exited(self) -> bool:
+        """Whether all its threads have exited. /proc shows a zombie as soon as the main thread has."""
+        return self.zombie and self.threads <= 1
 
 
 def process_stat(pid: int | str) -> ProcessStat | None:
@@ -411,6 +417,7 @@ def process_stat(pid: int | str) -> ProcessStat | None:
         session=int(fields[3]),
         start_ticks=int(fields[19]),
         wait_status=int(fields[49]) if len(fields) > 49 else 0,
+        threads=int(fields[17]),
     )
 
 

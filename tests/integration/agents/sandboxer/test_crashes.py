@@ -165,6 +165,38 @@ async def test_exit_while_no_sandboxer_ran_has_unknown_status(rig: Rig, shared: 
     assert (ended.code, ended.signal, ended.reason, ended.status_known) == (None, None, "lost", False)
 
 
+@pytest.fixture
+def idle_init() -> Iterator[None]:
+    """Inherit orphans and leave them unreaped, like ``sleep infinity`` as the first process of a container."""
+    own = set(syscalls.LINUX.children())
+    syscalls.prctl(syscalls.PR_SET_CHILD_SUBREAPER, 1)
+    yield
+    syscalls.prctl(syscalls.PR_SET_CHILD_SUBREAPER, 0)
+    for pid in set(syscalls.LINUX.children()) - own:
+        syscalls.LINUX.reap(pid)
+
+
+@pytest.mark.parametrize("has_live_thread", [False, True])
+async def test_zombie_is_traced_as_found_dead_unless_a_thread_lives(
+    idle_init: None, rig: Rig, shared: Path, has_live_thread: bool
+) -> None:
+    program = "import ctypes, os, sys, threading, time\nwhile not os.path.exists(sys.argv[1]): time.sleep(0.02)\n"
+    if has_live_thread:
+        program += "threading.Thread(target=time.sleep, args=[100]).start(); ctypes.CDLL(None).pthread_exit(0)"
+    record = await rig.client.start(assignment("default/w.0", "/usr/bin/python3", "-c", program, str(shared / "go")))
+    await rig.kill_sandboxer()
+    (shared / "go").touch()
+    await eventually(lambda: syscalls.process_stat(record.pid).zombie, "its main thread ended")
+    await rig.connect()
+    await rig.client.shutdown(stop_workloads=True)
+
+    events = [
+        json.loads(line) for file in (rig.directory / "trace").iterdir() for line in file.read_text().splitlines()
+    ]
+    runs = {event["do"]: event for event in events if event["k"] == "run"}
+    assert ("adopt" in runs, "found_dead" in runs["exit"]) == (has_live_thread, not has_live_thread)
+
+
 async def test_adopted_exit_status_is_unknown_if_the_kernel_cannot_report_it(rig: Rig, shared: Path) -> None:
     await rig.client.start(assignment("default/w.0", *waits_for(shared / "go", 3)))
     await rig.kill_sandboxer()
