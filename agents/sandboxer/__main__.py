@@ -198,7 +198,8 @@ class Sandboxer:
         self._handler.attach(self._runtime, self._finish)
         self._server.listen(self._handler.handle, self._handler.on_disconnect)
         self._runtime.start()
-        self._watchdog.start()  # only now, so that its first event proves that nothing is left to adopt
+        # Only now, so that its first event proves that nothing is left to adopt.
+        self._watchdog.start(on_thaw=self._runtime.note_freeze)
         self._runtime.reap_orphans()  # left by the smoke run
         syscalls.set_name("skerry-sandbox")
         _log(f"ready; isolation: {self._isolation.level} {self._isolation.reason}".rstrip())

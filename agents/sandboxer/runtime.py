@@ -308,6 +308,8 @@ class Runtime:
         self._found_dead = {
             (found.meta.key, found.meta.restarts) for found in recovery.state.attempts if found.status is not None
         }
+        self._unwatched_since_ns: dict[tuple[Key, int], int] = {}
+        """For each run that exited during a freeze and whose exit is not traced yet, when that freeze began."""
         self._awaiting_status_ns: dict[Key, int] = {}
         """When each adopted process exited whose exit is not traced yet."""
         for key, item in recovery.processes.items():
@@ -327,6 +329,11 @@ class Runtime:
         for handle in list(self._handles.values()):
             self._watch(handle)
         self._set_timer()
+
+    def note_freeze(self, lasted_ns: int) -> None:
+        """Note which runs exited while this process was frozen, because the times of their exits are unknown."""
+        for run in self._unnoticed_exits():
+            self._unwatched_since_ns.setdefault(run, self._loop.now_ns() - lasted_ns)
 
     def _unnoticed_exits(self) -> Iterator[tuple[Key, int]]:
         """Yield the key and the restart count of each run that has exited, but is still taken to be running."""
@@ -523,14 +530,18 @@ class Runtime:
 
     def _trace(self, effect: events.Announce) -> None:
         record, health = effect.record, effect.record.health
-        is_found_dead = ((record.allocation, record.epoch), record.restarts) in self._found_dead
+        run = (record.allocation, record.epoch), record.restarts
+        is_found_dead = run in self._found_dead
         if effect.kind == "adopted" and is_found_dead:
             return  # in a trace, an adoption proves that the process still ran
         details: dict[str, object] = {}
         if effect.kind == "exited":
             details["exit"] = msgspec.to_builtins(record.exit)
+            since_ns = self._unwatched_since_ns.pop(run, None)
             if is_found_dead:
                 details["found_dead"] = True
+            elif since_ns is not None:
+                details |= {"found_dead": True, "unwatched_ms": (self._loop.now_ns() - since_ns) // 1_000_000}
             if exited_ns := self._awaiting_status_ns.pop((record.allocation, record.epoch), 0):
                 details["late_ms"] = (self._loop.now_ns() - exited_ns) // 1_000_000
         if record.awaits_restart:

@@ -427,7 +427,7 @@ class SimSandboxer:
         self._handler.attach(self._runtime, self._finish)
         self._runtime.start()
         self._watchdog = host.watchdog("sandboxer", tracer)
-        self._watchdog.start()
+        self._watchdog.start(on_thaw=self._runtime.note_freeze)
 
     def _hello(self, incarnation: str) -> SandboxerHello:
         return SandboxerHello(

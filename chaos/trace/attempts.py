@@ -132,6 +132,8 @@ def attempt_end(trace: Trace, watcher: Event, exited: Event | None) -> tuple[Eve
     """Return an attempt's `ended`, `end_ms` and `certain`. `watcher` is an event of its last supervisor."""
     if exited is not None and not exited.has("found_dead"):
         return exited, exited.ms - exited.typed("late_ms", int), True
+    if exited is not None and exited.has("unwatched_ms"):
+        return exited, max(watcher.ms, exited.ms - exited.number("unwatched_ms")), False
     # A successor that did not adopt the attempt proves that it was over, even if the exit itself was never traced.
     sandboxers = trace.derive(_sandboxer_starts).get(watcher.n, ())
     successor = next((start for start in sandboxers if start.hlc > watcher.hlc and start.inc != watcher.inc), None)

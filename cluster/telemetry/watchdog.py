@@ -72,6 +72,7 @@ class Watchdog:
         self._silent_ms = silent_ms
         self._call_later = call_later
         self._usage = usage
+        self._on_thaw: Callable[[int], None] | None = None
         self._is_running = False
         self._ticked = self._reported = Usage(0)
 
@@ -82,8 +83,9 @@ class Watchdog:
     def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
         self.stop(has_failed=error_type is not None)
 
-    def start(self) -> None:
-        """Record that the process has started."""
+    def start(self, on_thaw: Callable[[int], None] | None = None) -> None:
+        """Record that the process has started. After a freeze, `on_thaw` gets the nanoseconds since the last tick."""
+        self._on_thaw = on_thaw
         self._is_running = True
         self._ticked = self._reported = self._usage()
         self._emit("process", do="start", name=self._name)
@@ -119,3 +121,5 @@ class Watchdog:
         frozen_ms = (now.now_ns - before.now_ns - explained_ns) // _MS_NS - TICK_MS
         if frozen_ms >= FREEZE_MS_MIN:
             self._emit("process", do="thaw", name=self._name, frozen_ms=frozen_ms)
+            if self._on_thaw is not None:
+                self._on_thaw(now.now_ns - before.now_ns)

@@ -54,7 +54,9 @@ class Run(Declaration, frozen=True, tag="run"):
     """Why the attempt is being stopped."""
     exit: dict[str, Any] = {}
     found_dead: bool = False
-    """A new sandboxer found that the process had exited. The time of this `exit` is only an upper bound."""
+    """The process exited while no sandboxer was watching. The time of this `exit` is only an upper bound."""
+    unwatched_ms: int = 0
+    """How long before this `exit` the sandboxer was last running, if the process exited while that was frozen."""
     late_ms: int = 0
     """How long before this `exit` an adopted process ended. Its new parent may be slow to give up the exit status."""
     awaits_restart: bool = False

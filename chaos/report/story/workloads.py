@@ -267,13 +267,16 @@ def _exits(trace: Trace) -> list[TimedSentence]:
 def _found_dead(trace: Trace) -> list[TimedSentence]:
     """Describe the exits that no sandboxer saw, whose times are only bounds."""
     last_seen_ms = {attempt.ended: attempt.end_ms for attempt in all_attempts(trace)}
-    groups: dict[tuple[str, str, str], list[Event]] = {}
+    groups: dict[tuple[str, str, str, str], list[Event]] = {}
     for event in distinct_exits(trace):
         if event.has("found_dead"):
-            groups.setdefault((event.n, event.inc, _job_label_of(trace, event.text("allocation"))), []).append(event)
+            state = "frozen" if event.has("unwatched_ms") else "down"
+            key = event.n, event.inc, _job_label_of(trace, event.text("allocation")), state
+            groups.setdefault(key, []).append(event)
     narration = []
-    for (node, _, job), events in groups.items():
-        text = f"{node} found that {pluralise(len(events), 'attempt')} of {job} had ended while its sandboxer was down"
+    for (node, _, job, state), events in groups.items():
+        text = f"{node} found that {pluralise(len(events), 'attempt')} of {job} had ended"
+        text += f" while its sandboxer was {state}"
         since_ms = min(last_seen_ms.get(event, 0) for event in events)
         text += f", at an unknown time in the last {duration(events[-1].ms - since_ms)}." if since_ms else "."
         fact = Ended(since_ms / 1000, events[-1].t, tuple(map(attempt_of, events)))

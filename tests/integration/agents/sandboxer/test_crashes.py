@@ -7,12 +7,14 @@ import contextlib
 import json
 import mmap
 import os
+import signal
 import stat
 import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -165,6 +167,11 @@ async def test_exit_while_no_sandboxer_ran_has_unknown_status(rig: Rig, shared: 
     assert (ended.code, ended.signal, ended.reason, ended.status_known) == (None, None, "lost", False)
 
 
+def run_events(rig: Rig) -> list[dict[str, Any]]:
+    lines = [line for file in (rig.directory / "trace").iterdir() for line in file.read_text().splitlines()]
+    return [event for event in map(json.loads, lines) if event["k"] == "run"]
+
+
 @pytest.fixture
 def idle_init() -> Iterator[None]:
     """Inherit orphans and leave them unreaped, like ``sleep infinity`` as the first process of a container."""
@@ -190,11 +197,28 @@ async def test_zombie_is_traced_as_found_dead_unless_a_thread_lives(
     await rig.connect()
     await rig.client.shutdown(stop_workloads=True)
 
-    events = [
-        json.loads(line) for file in (rig.directory / "trace").iterdir() for line in file.read_text().splitlines()
-    ]
-    runs = {event["do"]: event for event in events if event["k"] == "run"}
+    runs = {event["do"]: event for event in run_events(rig)}
     assert ("adopt" in runs, "found_dead" in runs["exit"]) == (has_live_thread, not has_live_thread)
+
+
+async def test_exit_while_the_sandboxer_was_frozen_is_traced_as_a_bound(rig: Rig, shared: Path) -> None:
+    ending = await rig.client.start(assignment("default/ending.0", *waits_for(shared / "go", 0)))
+    await rig.client.start(assignment("default/lasting.0", "sleep", "100"))
+    await asyncio.sleep(0.2)  # until it is idle
+    os.kill(rig.client.hello.pid, signal.SIGSTOP)
+    try:
+        (shared / "go").touch()
+        await eventually(lambda: not alive(ending.pid), "it ended")
+        await asyncio.sleep(1)
+    finally:
+        os.kill(rig.client.hello.pid, signal.SIGCONT)
+    await rig.exited("default/ending.0")
+    await rig.client.shutdown(stop_workloads=True)
+
+    exits = {event["allocation"]: event for event in run_events(rig) if event["do"] == "exit"}
+    assert exits["default/ending.0"]["found_dead"]
+    assert exits["default/ending.0"]["unwatched_ms"] >= 1000
+    assert "found_dead" not in exits["default/lasting.0"]
 
 
 async def test_adopted_exit_status_is_unknown_if_the_kernel_cannot_report_it(rig: Rig, shared: Path) -> None:
@@ -449,8 +473,6 @@ async def test_trace_records_events_in_order(rig: Rig) -> None:
 
 
 def linux_kill(pidfd: int) -> None:
-    import signal
-
     try:
         linux_fds.pidfd_send_signal(pidfd, signal.SIGKILL)
     finally:

@@ -136,6 +136,15 @@ def test_copy_whose_exit_status_came_late_ended_when_it_exited() -> None:
     assert at_most_one_process(made.trace()).ok is True
 
 
+def test_copy_that_ended_while_its_sandboxer_was_frozen_is_not_said_to_overlap() -> None:
+    made = replaced_at_20_s(60)
+    made.at(30_000, "a1", "process", "sandboxer0", do="thaw", name="sandboxer", frozen_ms=24_900)
+    made.at(30_000, "a1", "run", "sandboxer0", do="exit", epoch=1, exit={}, found_dead=True, unwatched_ms=25_000, **WEB)
+    story = " ".join(sentence.text for sentence in explain_trace(made.trace()))
+    assert "the trace does not show whether the old process had ended by then" in story
+    assert "had ended while its sandboxer was frozen, at an unknown time in the last 25.0 s" in story
+
+
 def test_adoption_proves_that_a_copy_outlived_its_sandboxer() -> None:
     made = replaced_at_20_s(10)
     made.at(39_999, "a1", "run", "sandboxer40", do="adopt", epoch=1, **WEB)
