@@ -238,6 +238,7 @@ class AllocRunner:
                 self._emit(
                     "run",
                     do="adopt",
+                    by_agent=True,
                     allocation=record.allocation,
                     attempt=record.attempt,
                     epoch=record.epoch,

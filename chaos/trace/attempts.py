@@ -104,7 +104,7 @@ def attempts(trace: Trace) -> dict[str, list[Attempt]]:
     open_: dict[tuple[str, str, int], Event] = {}
     watchers: dict[Event, Event] = {}  # for each start, the start or adoption by the latest sandboxer
     spans: list[tuple[Event, Event | None]] = []
-    for event in trace.kind("run"):
+    for event in first_hand_events(trace):
         key = (event.n, event.text("allocation"), event.number("epoch"))
         do, by_kernel = event.get("do"), (begins, end) == KERNEL_ACTIONS
         if (do in begins and not is_paused(event)) or is_resumed(event, by_kernel=by_kernel):
@@ -121,6 +121,11 @@ def attempts(trace: Trace) -> dict[str, list[Attempt]]:
         name: sorted(allocation_attempts, key=lambda a: (a.start_ms, a.epoch))
         for name, allocation_attempts in found.items()
     }
+
+
+def first_hand_events(trace: Trace) -> list[Event]:
+    """Return the `run` events without an agent's. An agent can outlive a workload without noticing its exit."""
+    return [event for event in trace.kind("run") if not event.has("by_agent")]
 
 
 def all_attempts(trace: Trace) -> list[Attempt]:

@@ -53,6 +53,8 @@ class Run(Declaration, frozen=True, tag="run"):
     reason: str = ""
     """Why the attempt is being stopped."""
     exit: dict[str, Any] = {}
+    by_agent: bool = False
+    """This `adopt` is the agent's, which only repeats what the sandboxer has told it."""
     found_dead: bool = False
     """The process exited while no sandboxer was watching. The time of this `exit` is only an upper bound."""
     unwatched_ms: int = 0

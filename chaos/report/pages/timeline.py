@@ -14,7 +14,7 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import replace
 
-from chaos.trace.attempts import attempt_end
+from chaos.trace.attempts import attempt_end, first_hand_events
 from chaos.trace.clock import run_clock
 from chaos.trace.events import Event, Incarnation, Trace
 from chaos.trace.faults import injected_faults, observed_end
@@ -292,7 +292,7 @@ def workloads(timeline: Timeline) -> list[Bar]:
     open_: dict[tuple[str, str, int], tuple[Event, str]] = {}
     watchers: dict[Event, Event] = {}
     bars: list[Bar] = []
-    for event in timeline.trace.kind("run"):
+    for event in first_hand_events(timeline.trace):
         key, do = (event.n, event.text("allocation"), event.number("epoch")), event.text("do")
         if do in ("start", "adopt"):
             started, _ = open_.setdefault(key, (event, ""))

@@ -104,6 +104,17 @@ def test_node_that_died_with_its_workloads_is_not_accused_of_a_double_run(tmp_pa
     assert observed_faults(trace) == []
 
 
+def test_restarted_agent_does_not_prove_that_a_workload_outlived_its_sandboxer(tmp_path: Path) -> None:
+    steps = (
+        step(2, "kill-agent", "agent:1", 1),
+        step(6, "pause", "agent:1", 20),
+        step(7, "kill-sandboxer", "agent:1", 1),
+    )
+    trace, witness = run(tmp_path, *steps, duration_s=32)
+    assert list(problems(trace, witness)) == []
+    assert "at once" not in story(without_fault_records(trace, is_live=True))
+
+
 def test_frozen_node_is_not_accused_of_a_double_run(tmp_path: Path) -> None:
     trace, witness = run(tmp_path, step(2, "stall", "agent:1", 22))
     assert list(problems(trace, witness)) == []
