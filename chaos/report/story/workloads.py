@@ -175,11 +175,13 @@ def workloads(trace: Trace) -> list[TimedSentence]:
         if event.get("do") == "start":
             starts.setdefault((event.text("allocation"), event.number("epoch")), event)
     narration += _ooms(trace)
-    adoptions: dict[tuple[str, str, str], list[Event]] = {}
+    adoptions: dict[tuple[str, str, str], dict[tuple[str, int], Event]] = {}
     for event in trace.kind("run"):
         if event.get("do") == "adopt":
-            adoptions.setdefault((event.n, event.inc, _job_label_of(trace, event.text("allocation"))), []).append(event)
-    for (node, _, job), events in adoptions.items():
+            key = event.n, event.inc, _job_label_of(trace, event.text("allocation"))
+            adoptions.setdefault(key, {}).setdefault(attempt_of(event), event)  # an agent adopts from each sandboxer
+    for (node, _, job), by_attempt in adoptions.items():
+        events = list(by_attempt.values())
         event = events[0]
         if len(events) > 1:
             narration.append(sentence_during(events, f"The agent of {node} adopted {len(events)} attempts of {job}."))

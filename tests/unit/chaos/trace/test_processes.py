@@ -145,6 +145,14 @@ def test_copy_that_ended_while_its_sandboxer_was_frozen_is_not_said_to_overlap()
     assert "had ended while its sandboxer was frozen, at an unknown time in the last 25.0 s" in story
 
 
+def test_attempt_that_an_agent_adopts_from_two_sandboxers_counts_once() -> None:
+    made = replaced_at_20_s(60)
+    for ms in (5000, 9000):
+        made.at(ms, "a1", "run", "agent0", do="adopt", by_agent=True, epoch=1, pid=40, **WEB)
+    (told,) = [sentence.text for sentence in explain_trace(made.trace()) if "adopted" in sentence.text]
+    assert "adopted default/web.0 (pid 40)" in told
+
+
 def test_adoption_proves_that_a_copy_outlived_its_sandboxer() -> None:
     made = replaced_at_20_s(10)
     made.at(39_999, "a1", "run", "sandboxer40", do="adopt", epoch=1, **WEB)
