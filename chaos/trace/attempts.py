@@ -229,13 +229,16 @@ def relocations(trace: Trace) -> list[tuple[Attempt, Attempt]]:
     """Return each attempt that started on another node than the allocation's main copy, paired with that copy.
 
     The main copy is the earlier attempt that ran last. A second copy that was stopped again, as by a merge, is not what
-    the next attempt replaces.
+    the next attempt replaces. A node that restarts an attempt moves nothing, so that counts only as a second copy.
     """
     pairs = []
     for history in attempts(trace).values():
-        main = history[0]
+        main, seen = history[0], {(history[0].node, history[0].epoch)}
         for newer in history[1:]:
-            if newer.node != main.node:
+            is_restart = (newer.node, newer.epoch) in seen and not newer.started.has("migration")
+            seen.add((newer.node, newer.epoch))
+            follows_main = main.end_ms <= newer.start_ms and not may_have_overlapped(main, newer)
+            if newer.node != main.node and not (is_restart and follows_main):
                 pairs.append((main, newer))
             if has_moved(main, newer):
                 main = newer

@@ -163,6 +163,8 @@ def _placed(job: str, events: list[Event], *, is_replacement: bool) -> TimedSent
         text = (
             f"{len(events)} {'replacements' if is_replacement else 'attempts'} of {job} were placed {when}: {spread}."
         )
+    if earlier := sum(event.has("earlier_version") for event in events):
+        text += f" {'It' if len(events) == 1 else f'Of these, {earlier}'} kept an earlier revision."
     told = sentence_during(events, text)
     return replace(told, facts=(Placed(*told.period_s, tuple(map(attempt_of, events))),))
 

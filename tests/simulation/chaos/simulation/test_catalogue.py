@@ -47,6 +47,7 @@ RANGES = {
 """The lessons' claims about metrics that the scenarios' own budgets do not cover."""
 
 STORIES = {
+    "bad-release": r"kept an earlier revision",
     "agent-killed": "The agent of a1 adopted",
     "broken-fencing": "VIOLATED at-most-one-process",
     "cap-available": "n3 had no quorum(?s:.*)found a conflict(?=(?s:.*) adopted )(?s:.*) evicted ",

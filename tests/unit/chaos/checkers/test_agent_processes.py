@@ -63,6 +63,13 @@ def test_consecutive_attempts_have_a_gap_and_no_violation():
     assert (found.ok, found.checked) == (True, 1)
 
 
+def test_restart_on_a_lost_node_is_no_move_unless_it_runs_beside_the_replacement():
+    crash_loop = Run().start(10, "a1", 5).end(20, "a1", 5).start(100, "a2", 9).end(110, "a2", 9)
+    assert [newer.start_ms - START_MS for _, newer in relocations(crash_loop.start(200, "a1", 5).trace)] == [100]
+    beside = Run().start(10, "a1", 5).end(20, "a1", 5).start(100, "a2", 9).start(200, "a1", 5).end(300, "a1", 5)
+    assert [overlap_ms(*pair) for pair in relocations(beside.trace)] == [0, 100]
+
+
 def test_double_run_is_reported_with_both_nodes_and_its_duration():
     trace = Run().start(10, "a1", 5).start(60, "a2", 9).end(100, "a1", 5).trace
     found = at_most_one_process(trace)
