@@ -449,7 +449,7 @@ def _container_streak(store: StateStore, job: JobRecord) -> int:
 
 def rows_with_containers(store: StateStore, job: JobRecord) -> list[int]:
     """Return each allocation's newest attempt, if it has reported its containers and is not being replaced."""
-    attempts, rows = store.attempts, job.replica_rows
+    attempts, rows = store.attempts, job.wanted_rows
     if len(rows) > _FEW + len(attempts.containers):  # a large job, of which few allocations can have restarted
         rows = rows[np.isin(rows, [row for row, _ in attempts.containers.items()])]
     reported = (row for row in rows.tolist() if row in attempts.containers)
