@@ -83,6 +83,7 @@ from scheduler.replication.proposals import Applied
 from scheduler.state.apply.jobs import pinning
 from scheduler.state.apply.jobs.dependencies import failed_dependency
 from scheduler.state.apply.jobs.progress import describe as describe_progress
+from scheduler.state.apply.jobs.rollback import is_abandoned
 from scheduler.state.tables.jobs import JobRecord
 from scheduler.state.views import AllocationListing, counts, describe_drain, job_summary, ready_for_ms
 
@@ -156,7 +157,7 @@ class PromoteRequest(Struct, forbid_unknown_fields=True):
 
 
 class RollbackRequest(Struct, forbid_unknown_fields=True):
-    """Request to roll back to `version`, or by default to the previous revision."""
+    """Request to roll back to `version`, by default the previous revision, or during a rollout the stable one."""
 
     request_id: RequestId
     version: Annotated[int, Meta(ge=1, le=1 << 53)] | None = None
@@ -291,7 +292,7 @@ class JobHandlers:
         return self._response(job_id(namespace, name), applied)
 
     async def rollback(self, call: Call) -> JobWriteResponse:
-        """Resubmit an earlier revision with the job's current size. It has run before, so it skips the canary phase."""
+        """Resubmit an earlier revision with the job's current size. If it was stable, it skips the canary phase."""
         body: RollbackRequest = call.body
         namespace, name = job_path(call)
         key, state = job_id(namespace, name), self._services.state
@@ -314,7 +315,10 @@ class JobHandlers:
         else:
             wanted = "no earlier revision" if body.version is None else f"no version {body.version} to roll back to"
             raise CommandRejected("no-such-version", f"{key} has {wanted}", "see `skerry job history`")
-        if spec.update.canary:  # otherwise the rollback would wait for a manual promotion
+        warnings = [f"{name} was deleted, so the current one is used" for name in pinning.deleted(state.store, spec)]
+        if spec.update.canary and is_abandoned(state.store, job, spec):
+            warnings.append(f"that revision never became stable, so it waits for `skerry job promote {key}`")
+        elif spec.update.canary:  # otherwise the rollback would wait for a manual promotion
             promote = PromoteJob(namespace, name, response.version, self._services.wall_ms())
             try:
                 await self._services.proposer.propose(promote, timeout_s=WRITE_S)
@@ -323,10 +327,7 @@ class JobHandlers:
                     f"{key} was rolled back as version {response.version}, but may await promotion: {error.message}",
                     hint=f"retry with the same request id, or run `skerry job promote {key}`",
                 ) from error
-        gone = pinning.deleted(state.store, spec)
-        return replace(
-            response, warnings=tuple(f"{deleted} was deleted, so the current one is used" for deleted in gone)
-        )
+        return replace(response, warnings=tuple(warnings))
 
     async def recover(self, call: Call) -> JobWriteResponse:
         """Submit the specification of a provisional edit that lost, with the caller's own permissions."""

@@ -547,6 +547,7 @@ def promote_job(target: Target, name: str, version: int | None) -> int:
 def rollback_job(target: Target, name: str, version: int | None, request_id: str | None) -> int:
     """Roll back to an earlier revision. This creates a new version and keeps the current replica count.
 
+    During a rollout, the default is the last stable revision.
     The revision gets back the secrets, config maps and images that it ran with.
 
     \b

@@ -114,7 +114,7 @@ class Jobs(Resource):
     async def rollback(
         self, job: str, version: int | None = None, *, request_id: str | None = None
     ) -> JobWriteResponse:
-        """Roll back to `version` (default: the previous revision), keeping the current replica count."""
+        """Roll back to `version` (default: the previous revision, or during a rollout the stable one)."""
         body = {"request_id": request_id or new_request_id(), **if_set(version=version)}
         return await self._transport.call("POST", f"{job_path(job)}/rollback", body, returns=JobWriteResponse)
 

@@ -135,6 +135,7 @@ def _revisions(
     """Replay a job's committed changes, and return its revisions: in order, and by version."""
     revisions = [UNKNOWN]
     by_version: dict[int, Revision] = {}
+    stable, is_rolling_out = UNKNOWN, False
     for event in changes:
         index, version = event.number("index"), event.number("version")
         config = configs.get(max((written for written in configs if written < index), default=0))
@@ -142,22 +143,30 @@ def _revisions(
             if event.has("back_to"):
                 target = by_version.get(event.number("back_to"), UNKNOWN)
                 revisions.append(replace(target, index=index, cause="rollback"))
+            elif event.text("phase") == "stable":
+                stable = by_version.get(version, UNKNOWN)
+            is_rolling_out = is_rolling_out and event.text("phase") != "done"
         elif event.text("do") == "submit" and (call := calls.get(event.text("request_id"))) is not None:
             if call.kind == "submit":
                 revisions.append(Revision(index, call.kind, call.job, config))
             elif call.kind == "restart":
                 revisions.append(Revision(index, call.kind, revisions[-1].file, config))
             elif call.kind == "rollback":
-                target = by_version.get(call.limit, UNKNOWN) if call.limit else _previous(revisions)
+                default = _default_target(revisions, stable if is_rolling_out else None)
+                target = by_version.get(call.limit, UNKNOWN) if call.limit else default
                 revisions.append(replace(target, index=index, cause=call.kind))
+        if event.k == "job":
+            is_rolling_out = event.has("rolls")
         if event.k == "job" or event.has("back_to"):
             by_version[version] = revisions[-1]
     return revisions, by_version
 
 
-def _previous(revisions: Sequence[Revision]) -> Revision:
-    """Return the default target of a rollback. After a restart or rollback, it depends on which pins have changed."""
-    return revisions[-2] if revisions[-1].cause == "submit" else UNKNOWN
+def _default_target(revisions: Sequence[Revision], stable: Revision | None) -> Revision:
+    """Return the default target of a rollback: the previous revision, or during a rollout the `stable` one."""
+    if revisions[-1].cause != "submit":  # it depends on which pins have changed
+        return UNKNOWN
+    return revisions[-2] if stable is None else stable
 
 
 def _current(revisions: Sequence[Revision], index: int) -> Revision:

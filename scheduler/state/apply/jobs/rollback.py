@@ -165,17 +165,26 @@ def _could_run(store: StateStore, job: JobRecord, revision: Revision) -> bool:
 
 
 def rollback_spec(store: StateStore, job: JobRecord, version: int | None) -> ResolvedJob | None:
-    """Return an earlier revision (by default the last) with the job's current replicas, priority and budget.
+    """Return an earlier revision with the job's current replicas, priority and budget.
 
     It also keeps the dependencies, and the update strategy and autoscaling if the revision can use them. The default
-    skips restarts that changed no pin.
+    is the last stable revision during a rollout, and otherwise the previous one. It skips restarts that changed no pin.
     """
     revisions = all_revisions(store, job)
+    stable = last_stable(store, job) if version is None and job.rollout.is_active else None
+    if stable is not None and stable.spec.runtime_spec() != job.spec.runtime_spec():
+        version = stable.version  # the revisions after it were abandoned too
     for revision, following in reversed(list(pairwise(revisions))):
         differs = not following.restarted or following.spec.pins != revision.spec.pins
         if differs if version is None else revision.version <= version <= revision.last_version:
             return _carry_over(revision.spec, job.spec)
     return None
+
+
+def is_abandoned(store: StateStore, job: JobRecord, spec: ResolvedJob) -> bool:
+    """Return whether `spec` never became stable, although another of the job's revisions did."""
+    stable = [revision.spec.runtime_spec() for revision in all_revisions(store, job) if revision.stable]
+    return bool(stable) and spec.runtime_spec() not in stable
 
 
 def _carry_over(earlier: ResolvedJob, now: ResolvedJob) -> ResolvedJob:

@@ -2,27 +2,32 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
 from collections.abc import Callable, Collection
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from agents.node.fingerprint import driver_labels
 from cluster.auth import Caller, Scope
 from cluster.errors import Forbidden
+from scheduler.api.endpoints.jobs import JobHandlers, RollbackRequest
 from scheduler.api.security.access import check_existing_job
 from scheduler.explain.placement import explain
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
 from scheduler.model.networking.catalog import ServicePort, ServiceSpec
 from scheduler.model.networking.routes import Backend
-from scheduler.model.types import ResolvedJob, Taint, TaintEffect
+from scheduler.model.types import ContainerStatus, ResolvedJob, Taint, TaintEffect
+from scheduler.replication.proposals import Applied
 from scheduler.state.apply.jobs.deployment import rollout_due
 from scheduler.state.apply.jobs.history import REVISIONS_KEPT
 from scheduler.state.catalog.feed import CatalogFeed
 from scheduler.state.tables.jobs import NO_REVISIONS
 from scheduler.state.tables.secrets import users
+from tests.support.api_calls import api_call
 from tests.support.scheduler.forks import ForkedWorld, decisions
 from tests.support.scheduler.rollouts import WEB, RolloutWorld
 from tests.support.scheduler.scheduler_world import BAD, STOPPED, SchedulerWorld, job
@@ -282,6 +287,49 @@ def test_submitting_the_stable_file_again_removes_the_canary(strategy: dict[str,
     cluster.release("1")
     cluster.settle(seconds=30)
     assert (cluster.serving(), cluster.rollout().phase) == ({"1": 3}, "done")
+
+
+def roll_back(cluster: Cluster) -> None:
+    async def propose(command: commands.Command, *, timeout_s: float) -> Applied:
+        result = cluster.apply(command)
+        return Applied(result.index, 1, result)
+
+    proposer = Mock(propose=propose, barrier=AsyncMock())
+    services = Mock(state=cluster.state, wall_ms=lambda: cluster.now_ms, commit_wait=AsyncMock(), proposer=proposer)
+    call: Any = api_call(path={"namespace": "default", "name": "web"}, body=RollbackRequest("back"))
+    asyncio.run(JobHandlers(services).rollback(call))
+    cluster.settle(seconds=60)
+
+
+@pytest.mark.parametrize(("canary", "first", "second"), [(1, "2", "3"), (0, "bad", "exits")])
+def test_rollback_of_an_unfinished_rollout_returns_to_the_stable_revision(canary: int, first: str, second: str) -> None:
+    cluster = Cluster(strategy=ONE_AT_A_TIME | {"canary": canary})
+    cluster.release(first)
+    cluster.release(second)
+    roll_back(cluster)
+    assert cluster.serving() == {"1": 3}
+
+
+@pytest.mark.parametrize(("was_promoted", "serving"), [(True, {"2": 3}), (False, {"2": 1, "3": 2})])
+def test_rollback_skips_the_canaries_only_of_a_revision_that_was_stable(
+    was_promoted: bool, serving: dict[str, int]
+) -> None:
+    cluster = Cluster(strategy=ONE_AT_A_TIME | {"canary": 1})
+    for release in ("2", "3"):
+        cluster.release(release)
+        if was_promoted or release == "3":
+            cluster.promote()
+            cluster.settle(seconds=30)
+    roll_back(cluster)
+    assert cluster.serving() == serving
+
+
+def test_crash_loop_of_a_surge_allocation_shows_in_the_jobs_state() -> None:
+    cluster = Cluster(strategy=SURGE)
+    cluster.release("bad")
+    container = ContainerStatus("main", "waiting", False, 0, 4, 5, 5, BAD)
+    cluster.report("default/web.3", "running", ready=False, containers=(container,))
+    assert cluster.state.job_state(WEB) == "crash-looping"
 
 
 def http(number: int) -> dict[str, Any]:
