@@ -50,5 +50,5 @@ def moved_allocations(
             elif may_overlap(timeline.trace, older, newer):  # red would look like a violation
                 label, colour = f"{label} (allowed)", "c0"
             rows.append(("↳ both", [Span(start_s, start_s + both_ms / 1000, label, colour)]))
-    note = f"Only {MOVES_MAX} of {len(moves)} moved allocations are shown." if len(moves) > MOVES_MAX else ""
+    note = f"Only {MOVES_MAX} of {len(moves)} moves are shown." if len(moves) > MOVES_MAX else ""
     return strips("Lost nodes and their allocations", axis, rows, (), note, shades)
