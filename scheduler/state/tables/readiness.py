@@ -12,7 +12,7 @@ from typing import Final
 import numpy as np
 
 from scheduler.state.pages import Int64s
-from scheduler.state.tables.allocations import AttemptTable
+from scheduler.state.tables.allocations import NONE, AttemptTable
 from scheduler.state.tables.jobs import JobRecord
 
 UNREADY_AFTER_MS: Final = 10_000
@@ -39,10 +39,17 @@ class Readiness:
 
     def job_saved(self, job: JobRecord) -> None:
         """Start or stop tracking a job."""
-        if job.spec.workload.kind == "batch" or job.stopped or not job.desired:
+        if job.spec.workload.kind == "batch" or job.stopped or not (job.desired or self._lost_its_nodes(job)):
             self.forget(job)
         elif job.number not in self._last_ready_ms:
             self._last_ready_ms[job.number] = self._now_ms()
+
+    def _lost_its_nodes(self, job: JobRecord) -> bool:
+        """Return whether a system job has run before, but never with its current revision."""
+        if not job.is_system:
+            return False
+        versions = self._attempts.version.gather(job.newest[job.newest != NONE])
+        return len(versions) > 0 and bool(versions.max() < job.revision_start)
 
     def forget(self, job: JobRecord) -> None:
         """Stop tracking a job."""

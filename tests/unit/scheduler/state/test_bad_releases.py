@@ -13,6 +13,7 @@ import pytest
 from agents.node.fingerprint import driver_labels
 from cluster.auth import Caller, Scope
 from cluster.errors import Forbidden
+from scheduler.api.endpoints.failing_jobs import survey_jobs
 from scheduler.api.endpoints.jobs import JobHandlers, RollbackRequest
 from scheduler.api.security.access import check_existing_job
 from scheduler.explain.placement import explain
@@ -87,8 +88,10 @@ class Cluster(RolloutWorld):
         self.release("1")
 
     def file(self, release: str, **fields: Any) -> ResolvedJob:
-        common = {"name": "web", "command": ["/bin/a"], "env": {"V": release}, "labels": {"app": "web"}}
-        return resolve_object(common | {"progressDeadlineSeconds": DEADLINE_S} | self.fields | fields)
+        common: dict[str, Any] = {"name": "web", "command": ["/bin/a"], "env": {"V": release}, "labels": {"app": "web"}}
+        if self.fields.get("strategy", {}).get("type") != "Recreate":
+            common["progressDeadlineSeconds"] = DEADLINE_S
+        return resolve_object(common | self.fields | fields)
 
     def release(self, release: str, **fields: Any) -> None:
         assert self.submit(self.file(release, **fields)).ok
@@ -212,6 +215,22 @@ def test_system_job_returns_to_drained_nodes_while_its_release_fits_none(
         cluster.settle(seconds=5)
     cluster.settle(seconds=DEADLINE_S)
     assert (cluster.serving(), cluster.rollout().phase) == ({"1": 2}, "stalled")
+
+
+@pytest.mark.parametrize("strategy", ["Recreate", "OnDelete"])
+def test_status_names_a_system_job_that_an_update_without_a_rollout_left_without_a_node(strategy: str) -> None:
+    def unready() -> list[str]:
+        return [entry.job for entry in asyncio.run(survey_jobs(cluster.state, cluster.now_ms + 20_000)).unready]
+
+    cluster = Cluster(**SYSTEM | {"strategy": {"type": strategy}})
+    cluster.release("2", nodeSelector={"rol": "edge"})
+    assert (cluster.serving(), unready()) == ({}, [WEB])
+    cluster.release("3")
+    assert (cluster.serving(), unready()) == ({"3": 3}, [])
+    for node in ("a1", "a2", "a3"):
+        cluster.cordon(node, "draining")
+    cluster.settle(seconds=5)
+    assert (cluster.serving(), unready()) == ({}, []), "no release is at fault"
 
 
 def test_system_job_leaves_the_other_nodes_once_its_revision_has_one() -> None:
