@@ -556,6 +556,16 @@ class Runtime:
             details["reason"] = record.stop_reason
         self._trace_run(RUN_EVENTS[effect.kind], record, **details)
 
+    def _trace_exiting(self, key: Key) -> None:
+        """Trace that an adopted process has ended. This sandboxer may be killed before it gets the exit status."""
+        meta = self._core.running(key)
+        if meta is None or (key, meta.restarts) in self._found_dead or protocol.split_name(key[0])[1]:
+            return
+        details = {"restarts": meta.restarts} if meta.restarts else {}
+        if since_ns := self._unwatched_since_ns.get((key, meta.restarts)):
+            details["unwatched_ms"] = (self._loop.now_ns() - since_ns) // 1_000_000
+        self._tracer.emit("run", do="exiting", allocation=key[0], epoch=key[1], pid=self._handles[key].pid, **details)
+
     def _trace_run(self, do: str, record: WorkloadRecord, **more: Any) -> None:
         allocation, container = protocol.split_name(record.allocation)
         if container:  # the cluster did not place it, so it is not a run
@@ -718,6 +728,7 @@ class Runtime:
         except ChildProcessError:
             self._loop.remove(handle.pidfd)
             self._awaiting_status_ns[handle.key] = self._loop.now_ns()
+            self._trace_exiting(handle.key)
             self._poll_adopted_status(handle, self._loop.now_ns() + int(ADOPTED_STATUS_TIMEOUT_S * 1e9))
             return
         if status is not None:

@@ -148,7 +148,18 @@ def attempt_end(trace: Trace, watcher: Event, exited: Event | None) -> tuple[Eve
             return None, trace.events[-1].ms, True
         return None, last_seen_ms(trace, watcher), False
     ended = exited or successor
+    if exiting := trace.derive(_exiting).get(_watched_run(watcher)):
+        return ended, max(watcher.ms, exiting.ms - exiting.typed("unwatched_ms", int)), False
     return ended, last_seen_ms(trace, watcher), ended is None and runs_at_end(trace, watcher)
+
+
+def _exiting(trace: Trace) -> dict[tuple[str, str, str, int, int], Event]:
+    """Return the events in which a sandboxer saw a process end, but did not have its exit status yet."""
+    return {_watched_run(event): event for event in trace.kind("run") if event.get("do") == "exiting"}
+
+
+def _watched_run(event: Event) -> tuple[str, str, str, int, int]:
+    return event.n, event.inc, event.text("allocation"), event.number("epoch"), event.number("restarts")
 
 
 def _sandboxer_starts(trace: Trace) -> dict[str, list[Event]]:

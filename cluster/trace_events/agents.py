@@ -37,7 +37,10 @@ class Lease(Declaration, frozen=True, tag="lease"):
 
 
 class Run(Declaration, frozen=True, tag="run"):
-    """The process of an attempt changed, as seen by the sandboxer, the agent or the simulated kernel."""
+    """The process of an attempt changed, as seen by the sandboxer, the agent or the simulated kernel.
+
+    With `do` = `exiting`, an adopted process has ended. Its `exit` follows once the exit status is known.
+    """
 
     do: str
     pid: int | None
@@ -58,7 +61,7 @@ class Run(Declaration, frozen=True, tag="run"):
     found_dead: bool = False
     """The process exited while no sandboxer was watching. The time of this `exit` is only an upper bound."""
     unwatched_ms: int = 0
-    """How long before this `exit` the sandboxer was last running, if the process exited while that was frozen."""
+    """How long before this event the sandboxer was last running, if the process exited while that was frozen."""
     late_ms: int = 0
     """How long before this `exit` an adopted process ended. Its new parent may be slow to give up the exit status."""
     awaits_restart: bool = False

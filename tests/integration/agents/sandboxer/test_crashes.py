@@ -221,6 +221,17 @@ async def test_exit_while_the_sandboxer_was_frozen_is_traced_as_a_bound(rig: Rig
     assert "found_dead" not in exits["default/lasting.0"]
 
 
+async def test_end_of_an_adopted_process_is_traced_before_its_exit_status(rig: Rig, shared: Path) -> None:
+    await rig.client.start(assignment("default/w.0", *waits_for(shared / "go", 3)))
+    await rig.kill_sandboxer()
+    await rig.connect()
+    (shared / "go").touch()
+    await rig.exited("default/w.0")
+    await rig.client.shutdown(stop_workloads=True)
+    actions = [event["do"] for event in run_events(rig)]
+    assert actions[actions.index("adopt") :][:3] == ["adopt", "exiting", "exit"]
+
+
 async def test_adopted_exit_status_is_unknown_if_the_kernel_cannot_report_it(rig: Rig, shared: Path) -> None:
     await rig.client.start(assignment("default/w.0", *waits_for(shared / "go", 3)))
     await rig.kill_sandboxer()
@@ -467,7 +478,7 @@ async def test_trace_records_events_in_order(rig: Rig) -> None:
         assert [event["hlc"] for event in events] == sorted({event["hlc"] for event in events})
         lines += [event for event in events[1:] if event["k"] == "run"]
     lines.sort(key=lambda event: (event["hlc"], event["n"], event["inc"], event["i"]))
-    assert [event["do"] for event in lines] == ["start", "adopt", "stop", "exit"]
+    assert [event["do"] for event in lines] == ["start", "adopt", "stop", "exiting", "exit"]
     assert {(event["n"], event["allocation"], event["epoch"]) for event in lines} == {(rig.node, "default/w.0", 8)}
     assert lines[-1]["exit"] == {"code": None, "signal": 15, "reason": "stopped", "status_known": True, "detail": ""}
 

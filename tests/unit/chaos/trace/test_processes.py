@@ -136,6 +136,15 @@ def test_copy_whose_exit_status_came_late_ended_when_it_exited() -> None:
     assert at_most_one_process(made.trace()).ok is True
 
 
+@pytest.mark.parametrize(("exiting_s", "unwatched_s", "is_ok"), [(15, 0, None), (23, 8, None), (23, 0, False)])
+def test_copy_whose_exit_status_never_came_ran_only_until_it_exited(exiting_s: int, unwatched_s: int, is_ok) -> None:
+    made = replaced_at_20_s(25)
+    made.at(1000 * exiting_s, "a1", "run", "sandboxer0", do="exiting", epoch=1, unwatched_ms=1000 * unwatched_s, **WEB)
+    live(made, "a1", 40, 60, "sandboxer")
+    made.at(40_001, "a1", "run", "sandboxer40", do="exit", epoch=1, exit={}, found_dead=True, **WEB)
+    assert at_most_one_process(made.trace()).ok is is_ok
+
+
 def test_copy_that_ended_while_its_sandboxer_was_frozen_is_not_said_to_overlap() -> None:
     made = replaced_at_20_s(60)
     made.at(30_000, "a1", "process", "sandboxer0", do="thaw", name="sandboxer", frozen_ms=24_900)
