@@ -13,6 +13,7 @@ from chaos.checkers.agent_processes import attempt_of, may_overlap
 from chaos.trace.attempts import (
     Attempt,
     all_attempts,
+    first_hand_events,
     gap_ms,
     has_moved,
     may_have_overlapped,
@@ -271,14 +272,21 @@ def _exits(trace: Trace) -> list[TimedSentence]:
 def _found_dead(trace: Trace) -> list[TimedSentence]:
     """Describe the exits that no sandboxer saw, whose times are only bounds."""
     last_seen_ms = {attempt.ended: attempt.end_ms for attempt in all_attempts(trace)}
+    sightings = [event for event in first_hand_events(trace) if event.get("do") in ("start", "adopt", "exiting")]
+    was_running = {_run_of(event): event.get("do") != "exiting" for event in sightings}
     groups: dict[tuple[str, str, str, str], list[Event]] = {}
     for event in distinct_exits(trace):
         if event.has("found_dead"):
-            state = "frozen" if event.has("unwatched_ms") else "down"
+            state = "down" if was_running.get(_run_of(event)) else ""
+            state = "frozen" if event.has("unwatched_ms") else state
             key = event.n, event.inc, _job_label_of(trace, event.text("allocation")), state
             groups.setdefault(key, []).append(event)
     narration = []
     for (node, _, job, state), events in groups.items():
+        if not state:  # the process may have ended before the last sandboxer did, or never have started
+            text = f"The new sandboxer of {node} found no process for {pluralise(len(events), 'attempt')} of {job}."
+            narration.append(sentence_at(events[-1], text, events))
+            continue
         text = f"{node} found that {pluralise(len(events), 'attempt')} of {job} had ended"
         text += f" while its sandboxer was {state}"
         since_ms = min(last_seen_ms.get(event, 0) for event in events)

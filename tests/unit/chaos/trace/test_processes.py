@@ -154,6 +154,17 @@ def test_copy_that_ended_while_its_sandboxer_was_frozen_is_not_said_to_overlap()
     assert "had ended while its sandboxer was frozen, at an unknown time in the last 25.0 s" in story
 
 
+@pytest.mark.parametrize(("seen", "is_proven"), [("", False), ("start", True), ("adopt exiting", False)])
+def test_only_a_process_that_was_last_seen_running_ended_while_its_sandboxer_was_down(seen: str, is_proven) -> None:
+    made = cluster()
+    live(made, "a1", 0, 10, "sandboxer")
+    for ms, do in enumerate(seen.split(), 500):
+        made.at(ms, "a1", "run", "sandboxer0", do=do, epoch=1, **WEB)
+    made.at(40_000, "a1", "run", "sandboxer40", do="exit", epoch=1, exit={}, found_dead=True, **WEB)
+    (told,) = [sentence.text for sentence in explain_trace(made.trace()) if "a1 found" in sentence.text]
+    assert ("had ended while its sandboxer was down" if is_proven else "found no process for 1 attempt") in told
+
+
 def test_attempt_that_an_agent_adopts_from_two_sandboxers_counts_once() -> None:
     made = replaced_at_20_s(60)
     for ms in (5000, 9000):
