@@ -172,28 +172,38 @@ def _placed(job: str, events: list[Event], *, is_replacement: bool) -> TimedSent
 
 def workloads(trace: Trace) -> list[TimedSentence]:
     """Describe OOM kills, adoptions and exits."""
-    narration: list[TimedSentence] = []
+    return _ooms(trace) + _adoptions(trace) + _exits(trace) + _found_dead(trace) + _restarts(trace)
+
+
+def _adoptions(trace: Trace) -> list[TimedSentence]:
+    """Describe the attempts that each new sandboxer or agent adopted, with one sentence per job."""
     starts: dict[tuple[str, int], Event] = {}
-    for event in trace.kind("run"):
-        if event.get("do") == "start":
-            starts.setdefault((event.text("allocation"), event.number("epoch")), event)
-    narration += _ooms(trace)
+    latest: dict[tuple[str, int], Event] = {}
     adoptions: dict[tuple[str, str, str], dict[tuple[str, int], Event]] = {}
     for event in trace.kind("run"):
-        if event.get("do") == "adopt":
-            key = event.n, event.inc, _job_label_of(trace, event.text("allocation"))
-            adoptions.setdefault(key, {}).setdefault(attempt_of(event), event)  # an agent adopts from each sandboxer
+        attempt = attempt_of(event)
+        if event.get("do") == "start":
+            starts.setdefault(attempt, event)
+        elif event.get("do") == "adopt":
+            # An agent repeats the adoptions of each new sandboxer.
+            is_repeat = event.has("by_agent") and not latest.get(attempt, event).has("by_agent")
+            latest[attempt] = event
+            if not is_repeat:
+                key = event.n, event.inc, _job_label_of(trace, event.text("allocation"))
+                adoptions.setdefault(key, {}).setdefault(attempt, event)
+    narration = []
     for (node, _, job), by_attempt in adoptions.items():
         events = list(by_attempt.values())
         event = events[0]
+        subject = f"The {'agent' if event.has('by_agent') else 'sandboxer'} of {node}"
         if len(events) > 1:
-            narration.append(sentence_during(events, f"The agent of {node} adopted {len(events)} attempts of {job}."))
+            narration.append(sentence_during(events, f"{subject} adopted {len(events)} attempts of {job}."))
             continue
-        start = starts.get((event.text("allocation"), event.number("epoch")))
+        start = starts.get(attempt_of(event))
         since = f", running for {elapsed(start, event)} by then" if start is not None else ""
-        text = f"The agent of {event.n} adopted {event.text('allocation')} (pid {event.get('pid')}){since}."
+        text = f"{subject} adopted {event.text('allocation')} (pid {event.get('pid')}){since}."
         narration.append(sentence_at(event, text, [start, event] if start is not None else [event]))
-    return narration + _exits(trace) + _found_dead(trace) + _restarts(trace)
+    return narration
 
 
 def _restarts(trace: Trace) -> list[TimedSentence]:

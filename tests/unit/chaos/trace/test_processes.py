@@ -173,6 +173,15 @@ def test_attempt_that_an_agent_adopts_from_two_sandboxers_counts_once() -> None:
     assert "adopted default/web.0 (pid 40)" in told
 
 
+def test_adoption_by_a_sandboxer_is_told_once_and_not_as_its_agents() -> None:
+    made = replaced_at_20_s(4)
+    made.at(5000, "a1", "run", "sandboxer5", do="adopt", epoch=1, pid=40, **WEB)
+    for ms, inc in ((5001, "agent0"), (9000, "agent9")):
+        made.at(ms, "a1", "run", inc, do="adopt", by_agent=True, epoch=1, pid=40, **WEB)
+    told = [sentence.text for sentence in explain_trace(made.trace()) if "adopted" in sentence.text]
+    assert [text.partition(" adopted")[0] for text in told] == ["The sandboxer of a1", "The agent of a1"]
+
+
 def test_adoption_proves_that_a_copy_outlived_its_sandboxer() -> None:
     made = replaced_at_20_s(10)
     made.at(39_999, "a1", "run", "sandboxer40", do="adopt", epoch=1, **WEB)

@@ -125,7 +125,7 @@ def test_oom_kills_adoptions_and_exits_are_reported(tmp_path: Path) -> None:
     made.emit("a1", "run", do="exit", attempt=2, epoch=44, exit=done, **run)
     text = story(made, tmp_path)
     assert "default/hog.0 was killed on a1 for exceeding its memory limit; attempt 2 started 1.0 s after" in text
-    assert "The agent of a1 adopted default/hog.0 (pid 5), running for 1 ms by then" in text
+    assert "The sandboxer of a1 adopted default/hog.0 (pid 5), running for 1 ms by then" in text
     assert "1 attempt of default/hog ended: exited with code 3" in text
 
 
