@@ -339,14 +339,26 @@ def lease_expiries(trace: Trace) -> list[TimedSentence]:
     for event in trace.kind("lease"):
         if event.get("do") != "expire":
             continue
-        fenced = [
-            e for e in trace.kind("run") if e.n == event.n and e.get("do") == "fenced" and abs(e.ms - event.ms) < 1000
-        ]
-        number = event.number("fenced") if event.number("fenced") >= 0 else len(fenced)
+        number, fenced = _fenced(trace, event)
         ended = f"it fenced {pluralise(number, 'workload')} to prevent a double run"
         text = f"The lease of {event.n} expired: {ended if number else 'no workload had to be fenced'}."
         narration.append(sentence_at(event, text, [event, *fenced]))
     return narration
+
+
+def _fenced(trace: Trace, expiry: Event) -> tuple[int, list[Event]]:
+    """Return how many live workloads a lease expiry stopped, and its `fenced` events.
+
+    A sandboxer also fences a process whose exit it has not handled yet, as after its own restart or freeze.
+    """
+    own = [event for event in trace.kind("run") if (event.n, event.inc) == (expiry.n, expiry.inc)]
+    fenced = [event for event in own if event.get("do") == "fenced" and abs(event.ms - expiry.ms) < 1000]
+    exits = [event for event in own if event.get("do") == "exit" and event.i > expiry.i]
+    next_exits = {attempt_of(event): event for event in reversed(exits)}
+    ends = filter(None, (next_exits.get(attempt_of(event)) for event in fenced))
+    dead = sum(end.has("found_dead") or end.ms - end.typed("late_ms", int) < expiry.ms for end in ends)
+    number = expiry.number("fenced") if expiry.has("fenced") else len(fenced)
+    return max(0, number - dead), fenced
 
 
 def node_losses(trace: Trace) -> list[TimedSentence]:
@@ -432,7 +444,7 @@ def disruption(trace: Trace, since_s: float) -> str:
     lost = _lost_nodes(trace, since_s)
     expiries = [event for event in trace.kind("lease") if event.get("do") == "expire" and event.t >= since_s]
     # A node fences its workloads by itself when its lease expires, whether or not the cluster declares it lost.
-    fenced = sum(max(0, event.number("fenced")) for event in expiries)
+    fenced = sum(_fenced(trace, event)[0] for event in expiries)
     clauses = []
     if fenced:
         clauses.append(f"{pluralise(fenced, 'workload was', 'workloads were')} fenced")

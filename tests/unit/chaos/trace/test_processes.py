@@ -165,6 +165,18 @@ def test_only_a_process_that_was_last_seen_running_ended_while_its_sandboxer_was
     assert ("had ended while its sandboxer was down" if is_proven else "found no process for 1 attempt") in told
 
 
+@pytest.mark.parametrize(
+    ("ending", "is_fenced"), [({}, True), ({"found_dead": True}, False), ({"late_ms": 900}, False)]
+)
+def test_workload_that_was_already_dead_does_not_count_as_fenced(ending: dict[str, Any], is_fenced: bool) -> None:
+    made = replaced_at_20_s(60)
+    made.at(15_000, "a1", "lease", "sandboxer0", do="expire", node="a1", deadline_ns=1, fenced=1)
+    made.at(15_000, "a1", "run", "sandboxer0", do="fenced", epoch=1, **WEB)
+    made.at(15_010, "a1", "run", "sandboxer0", do="exit", epoch=1, exit={}, **ending, **WEB)
+    assert any("it fenced 1 workload" in sentence.text for sentence in explain_trace(made.trace())) == is_fenced
+    assert ("1 workload was fenced" in workload_summary(made.trace(), 0)) == is_fenced
+
+
 def test_attempt_that_an_agent_adopts_from_two_sandboxers_counts_once() -> None:
     made = replaced_at_20_s(60)
     for ms in (5000, 9000):
