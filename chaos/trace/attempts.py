@@ -251,7 +251,7 @@ def relocations(trace: Trace) -> list[tuple[Attempt, Attempt]]:
             follows_main = main.end_ms <= newer.start_ms and not may_have_overlapped(main, newer)
             if newer.node != main.node and not (is_restart and follows_main):
                 pairs.append((main, newer))
-            if has_moved(main, newer):
+            if _outlasts(newer, main):
                 main = newer
     return sorted(pairs, key=lambda pair: pair[1].started.hlc)
 
@@ -261,6 +261,10 @@ def has_moved(older: Attempt, newer: Attempt) -> bool:
     if older.ran_until_job_stop and newer.ran_until_job_stop:
         # The job's stop ended both, in an order that only shows which node heard of it first.
         return newer.is_committed
+    return _outlasts(newer, older)
+
+
+def _outlasts(newer: Attempt, older: Attempt) -> bool:
     if not (older.certain and newer.certain):  # go by what is known
         return newer.end_ms > older.end_ms or (newer.certain and newer.ended is None)
     return older.ended is not None and (newer.ended is None or newer.ended.hlc > older.ended.hlc)

@@ -70,6 +70,14 @@ def test_restart_on_a_lost_node_is_no_move_unless_it_runs_beside_the_replacement
     assert [overlap_ms(*pair) for pair in relocations(beside.trace)] == [0, 100]
 
 
+def test_next_attempt_replaces_the_copy_that_ran_last_even_if_their_job_was_stopped():
+    made = (
+        Run().start(10, "a1", 5).start(20, "a2", 9).at(30, "n1", "job", outcome="stopped", job="default/r-0", index=12)
+    )
+    made.end(40, "a2", 9).end(900, "a1", 5).start(1000, "a3", 15)
+    assert [(older.node, newer.node) for older, newer in relocations(made.trace)] == [("a1", "a2"), ("a1", "a3")]
+
+
 def test_double_run_is_reported_with_both_nodes_and_its_duration():
     trace = Run().start(10, "a1", 5).start(60, "a2", 9).end(100, "a1", 5).trace
     found = at_most_one_process(trace)
