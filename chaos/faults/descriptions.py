@@ -16,7 +16,7 @@ from chaos.trace.members import member_links, member_name, member_roles, members
 from chaos.trace.processes import interruptions
 from chaos.trace.reachability import shape_of
 from chaos.trace.sentence import duration, format_bytes, join_names, join_some, pluralise
-from cluster.faults.effects import LinkEffect, Pair
+from cluster.faults.effects import LinkEffect, NodeEffect, Pair
 
 TOGETHER_MS = 250
 """Toxics and heals that follow each other within this time share a sentence. Shorter network states are skipped."""
@@ -246,10 +246,14 @@ def leader_at(trace: Trace, at: Event) -> str:
         leading.pop(event.n, None)
         if event.get("role") == "leader":
             leading[event.n] = event
+    effect = at.typed("node_effect", NodeEffect) if at.k == "fault" else NodeEffect()
+    halted = at.text("target") if effect.is_down or effect.paused or effect.frozen else ""
     for led in sorted(leading.values(), key=lambda event: -event.number("term")):
         info = trace.incarnations[led.n, led.inc]
         stops = (seen for seen in trace.derive(interruptions) if seen.is_stop and seen.began.inc == led.inc)
-        ends = (info.killed_hlc, info.next_hlc, *(seen.since_ms << 16 for seen in stops))
+        # After its last sign of life, a replica may be dead. Only a fault that halts it explains that silence.
+        stops_ms = (seen.since_ms if led.n == halted else seen.earliest_ms + 1 for seen in stops)
+        ends = (info.killed_hlc, info.next_hlc, *(ms << 16 for ms in stops_ms))
         if all(end is None or end >= at.hlc for end in ends):
             return led.n
     return ""

@@ -9,6 +9,7 @@ import pytest
 from chaos.checkers.agent_processes import at_most_one_process, capacity_on_nodes, no_orphan
 from chaos.checkers.client_requests import linearizable
 from chaos.checkers.timestamps import external_consistency
+from chaos.faults.descriptions import leader_at
 from chaos.report.pages.timeline import absences
 from chaos.report.story.headlines import headlines
 from chaos.report.story.summary import explain_trace
@@ -367,3 +368,13 @@ def test_fault_that_only_the_proxy_traced_says_nothing_about_workloads() -> None
     made.at(1000, "proxy", "applied-fault", links=[["a1", "n1"], ["n1", "a1"]], link_effect={"cut": True}, **fault)
     made.at(9000, "proxy", "applied-heal", **fault)
     assert "The isolate fault on a1 ended after 8.0 s." in [sentence.text for sentence in explain_trace(made.trace())]
+
+
+@pytest.mark.parametrize(("at_ms", "effect", "leader"), [(9500, {}, "n2"), (10_500, {}, ""), (10_500, KILLED, "n2")])
+def test_replica_is_called_the_leader_only_while_it_is_known_to_run(at_ms: int, effect, leader: str) -> None:
+    made = cluster()
+    live(made, "n2", 0, 10)
+    made.at(100, "n2", "role", "replica0", role="leader", term=1)
+    made.at(at_ms, "client", "fault", id="f", kind="any", target="n2", **effect)
+    trace = made.trace()
+    assert leader_at(trace, trace.kind("fault")[0]) == leader
