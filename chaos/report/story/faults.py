@@ -13,7 +13,7 @@ from chaos.trace.events import Event, Trace
 from chaos.trace.facts import Cut, Disconnected, Fact, Halted, Leading, ReplicaStates, Unanswered
 from chaos.trace.faults import RESTART
 from chaos.trace.observed import BRIEF_MS, observed_faults
-from chaos.trace.processes import starvations
+from chaos.trace.processes import interruptions, starvations
 from chaos.trace.reachability import Phase, Shape, reachability
 from chaos.trace.sentence import (
     TimedSentence,
@@ -184,21 +184,30 @@ def network_states(trace: Trace) -> list[TimedSentence]:
         # A stopped minority needs no second sentence.
         notable = phase.shape.kind != "connected" or not any(map(phase.reaches_majority, phase.voters))
         if state and state != told and notable:
-            text = f"Now {state}. {_majorities(phase)}"
+            able = sorted(filter(phase.reaches_majority, phase.voters))
+            is_known = not any(_may_be_stopped(trace, voter, phase) for voter in able)
+            text = f"Now {state}. {_majorities(phase)}" if is_known else f"Now {state}."
+            facts = _state_facts(phase, able if is_known else [])
             refs = [phase.began, *(interval.fault for interval in phase.faults)]
-            narration.append(sentence_at(phase.began, text, refs, rank=1, topic=text, facts=_state_facts(phase)))
+            narration.append(sentence_at(phase.began, text, refs, rank=1, topic=text, facts=facts))
         told = state
     return narration
 
 
-def _state_facts(phase: Phase) -> list[Fact]:
+def _may_be_stopped(trace: Trace, replica: str, phase: Phase) -> bool:
+    """Return whether a replica may be down in a phase that does not show it, as after an exit on a failing disk."""
+    stops = (seen for seen in trace.derive(interruptions) if seen.is_stop and seen.node == replica)
+    return any(seen.earliest_ms < phase.since_ms < seen.until_ms - TOGETHER_MS for seen in stops)
+
+
+def _state_facts(phase: Phase, able: list[str]) -> list[Fact]:
     since_s, until_s = phase.since_ms / 1000, phase.until_ms / 1000
     stopped = tuple(
         sorted(name for name in phase.voters if not phase.is_running(name) and name not in _stopping(phase))
     )
     cuts = _voter_cuts(phase)
-    able = tuple(sorted(filter(phase.reaches_majority, phase.voters)))
-    return [ReplicaStates(since_s, until_s, stopped, able), *(Disconnected(since_s, until_s, *pair) for pair in cuts)]
+    states = ReplicaStates(since_s, until_s, stopped, tuple(able))
+    return [states, *(Disconnected(since_s, until_s, *pair) for pair in cuts)]
 
 
 def describe_state(phase: Phase) -> str:

@@ -378,3 +378,15 @@ def test_replica_is_called_the_leader_only_while_it_is_known_to_run(at_ms: int, 
     made.at(at_ms, "client", "fault", id="f", kind="any", target="n2", **effect)
     trace = made.trace()
     assert leader_at(trace, trace.kind("fault")[0]) == leader
+
+
+@pytest.mark.parametrize("is_down", [False, True])
+def test_replica_that_exited_on_a_disk_fault_is_not_said_to_reach_a_majority(is_down: bool) -> None:
+    made = SyntheticRun().replicas(3)
+    live(made, "n1", 0, 10)
+    made.at(10_001, "n1", "process", "replica0", do="fail", name="replica")
+    live(made, "n1", 20 if is_down else 11, 60)
+    made.fault(9000, 30_000, "failing-disk", target="n1", action={"fail_write": True})
+    made.fault(12_000, 15_000, "cut", "n1=n2 n2=n3", cut=True)
+    (told,) = [sentence.text for sentence in explain_trace(made.trace()) if sentence.text.startswith("Now ")]
+    assert ("Only n1 and n3 can reach a majority" in told) != is_down
