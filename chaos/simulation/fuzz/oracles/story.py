@@ -54,7 +54,7 @@ HALT_SLACK_S: Final = 0.2
 EXIT_DELAY_S: Final = 0.1
 """A sandboxer traces an exit once it has emptied the cgroup."""
 RECONNECT_S: Final = 2.0
-_CHANGES: Final = frozenset({"role", "run", "shard", "merge", "fault", "heal"})
+_CHANGES: Final = frozenset({"role", "run", "shard", "merge", "fault", "heal", "process"})
 """The kinds of events at which the state is sampled at once. They say only when to look, and never what is true."""
 
 

@@ -129,6 +129,13 @@ def test_every_kind_of_fact_holds_as_stated_and_fails_when_falsified(split, over
     assert kinds == set(get_args(facts.Fact))
 
 
+def test_witness_sees_every_process_start_however_short_its_life(split: tuple[Trace, Witness]) -> None:
+    trace, witness = split
+    for start in (event for event in trace.kind("process") if event.get("do") == "start"):
+        seen = {name for sample in witness.samples_between(start.t, start.t) for name in sample.programs}
+        assert any(name.startswith(f"{start.n}/{start.text('name')}#") for name in seen), start
+
+
 def test_pause_neither_shortens_a_cut_nor_hides_that_its_target_got_the_vote_requests(overlap) -> None:
     trace, witness = overlap
     summary = {line.label: line.text for line in headlines(trace)}
