@@ -39,6 +39,8 @@ from chaos.trace.facts import (
 )
 from chaos.trace.members import job_of
 from cluster.sharding import ring_of
+from cluster.telemetry.watchdog import FREEZE_MS_MIN
+from cluster.trace_codes import TICK_MS
 from raft.core.events import Role
 from scheduler.controllers.shards import DEAD_S, POLL_S
 from scheduler.model.provisional import is_provisional
@@ -51,8 +53,8 @@ DRIFT_SLACK_S: Final = 0.05
 """A node measures a silence on its own clock, which may drift."""
 HALT_SLACK_S: Final = 0.2
 """A process is last seen up to one tick of its watchdog before it halts."""
-EXIT_DELAY_S: Final = 0.1
-"""A sandboxer traces an exit once it has emptied the cgroup."""
+EXIT_DELAY_S: Final = (TICK_MS + FREEZE_MS_MIN) / 1000
+"""A sandboxer that is held up, as by slow forks, sees an exit late. Its watchdog records no shorter delay than this."""
 RECONNECT_S: Final = 2.0
 _CHANGES: Final = frozenset({"role", "run", "shard", "merge", "fault", "heal", "process"})
 """The kinds of events at which the state is sampled at once. They say only when to look, and never what is true."""

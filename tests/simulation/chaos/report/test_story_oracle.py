@@ -136,6 +136,13 @@ def test_witness_sees_every_process_start_however_short_its_life(split: tuple[Tr
         assert any(name.startswith(f"{start.n}/{start.text('name')}#") for name in seen), start
 
 
+@pytest.mark.parametrize(("late_s", "is_false"), [(0.14, False), (0.4, True)])
+def test_exit_may_be_told_late_only_by_a_delay_that_no_watchdog_records(late_s: float, is_false: bool) -> None:
+    attempt, witness = ("default/w.0", 1), Witness()
+    witness.ended_s[attempt] = [10.0]
+    assert bool(contradiction(facts.Ended(10 + late_s, 10 + late_s, (attempt,)), witness)) == is_false
+
+
 def test_pause_neither_shortens_a_cut_nor_hides_that_its_target_got_the_vote_requests(overlap) -> None:
     trace, witness = overlap
     summary = {line.label: line.text for line in headlines(trace)}
