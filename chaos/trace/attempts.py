@@ -104,10 +104,14 @@ def attempts(trace: Trace) -> dict[str, list[Attempt]]:
     open_: dict[tuple[str, str, int], Event] = {}
     watchers: dict[Event, Event] = {}  # for each start, the start or adoption by the latest sandboxer
     spans: list[tuple[Event, Event | None]] = []
+    paused: dict[tuple[str, str, int], bool] = {}
     for event in first_hand_events(trace):
         key = (event.n, event.text("allocation"), event.number("epoch"))
         do, by_kernel = event.get("do"), (begins, end) == KERNEL_ACTIONS
-        if (do in begins and not is_paused(event)) or is_resumed(event, by_kernel=by_kernel):
+        if event.has("migration") or do == "start":  # a sandboxer that lost its journal adopts without that state
+            paused[key] = is_paused(event)
+        is_suspended = paused.get(key, False) if do == "adopt" else is_paused(event)
+        if (do in begins and not is_suspended) or is_resumed(event, by_kernel=by_kernel):
             watchers[open_.setdefault(key, event)] = event
         elif key in open_ and (do == end or (is_paused(event) and (do == "switched") == by_kernel)):
             spans.append((open_.pop(key), event))

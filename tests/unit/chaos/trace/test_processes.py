@@ -195,6 +195,16 @@ def test_adoption_by_a_sandboxer_is_told_once_and_not_as_its_agents() -> None:
     assert [text.partition(" adopted")[0] for text in told] == ["The sandboxer of a1", "The agent of a1"]
 
 
+@pytest.mark.parametrize(("migration", "is_ok"), [("paused", True), ("resuming", False)])
+def test_adoption_does_not_resume_a_copy_that_a_migration_paused(migration: str, is_ok: bool) -> None:
+    made = replaced_at_20_s(10)
+    for ms, state in ((5000, "paused"), (6000, migration)):
+        made.at(ms, "a1", "run", "sandboxer0", do="health", epoch=1, migration=state, **WEB)
+    made.at(14_999, "a1", "run", "sandboxer15", do="adopt", epoch=1, **WEB)
+    live(made, "a1", 15, 60, "sandboxer")
+    assert at_most_one_process(made.trace()).ok is is_ok
+
+
 def test_adoption_proves_that_a_copy_outlived_its_sandboxer() -> None:
     made = replaced_at_20_s(10)
     made.at(39_999, "a1", "run", "sandboxer40", do="adopt", epoch=1, **WEB)
