@@ -224,7 +224,9 @@ class Witness:
             if not workload.paused
         ]
         for key in [key for key in self._open if key not in running]:
-            self._open.pop(key).until_s = now_s
+            # A kernel that loses power still lists its workloads at its last event, and the next one may come late.
+            ended_s = self.ended_s.get(key[1:], [0.0])[-1]
+            self._open.pop(key).until_s = ended_s if ended_s >= self.samples[-2].at_s else now_s
         for node, allocation, epoch in running:
             if (node, allocation, epoch) not in self._open:
                 self._open[node, allocation, epoch] = process = Process(allocation, epoch, node, now_s)

@@ -104,6 +104,12 @@ def test_node_that_died_with_its_workloads_is_not_accused_of_a_double_run(tmp_pa
     assert observed_faults(trace) == []
 
 
+def test_witness_dates_the_end_of_a_workload_to_the_power_cut(tmp_path: Path) -> None:
+    _, witness = run(tmp_path, step(2, "power-agent", "agent:1", 1), duration_s=4)
+    first = next(process for process in witness.processes if process.node == "a1")
+    assert first.until_s == witness.ended_s[first.allocation, first.epoch][0]
+
+
 def test_restarted_agent_does_not_prove_that_a_workload_outlived_its_sandboxer(tmp_path: Path) -> None:
     steps = (
         step(2, "kill-agent", "agent:1", 1),
