@@ -64,6 +64,21 @@ KNOBS: Final = (
     # With production's value, a leader would give up its shard only after the faults.
     Knob("scheduler.controllers.shards", "STABLE_LEADER_S", (1.0, 4.0), always=True),
 )
+LARGE_CLUSTER: Final = (
+    # Beyond these limits, a job's restart holds are added up by node, and planners avoid evaluating them.
+    Knob("scheduler.state.restart_holds", "UNTIED_MAX", (2, 4)),
+    Knob("scheduler.state.restart_holds", "UPDATED_MAX", (2, 4)),
+    Knob("scheduler.state.restart_holds", "FIRST_HOLDS", (1,)),
+    Knob("scheduler.state.shared_places", "NODES_MAX", (2,)),
+    Knob("scheduler.planner.large_updates", "SMALL_JOB_MAX", (0, 2), always=True),
+    Knob("scheduler.planner.large_updates", "CYCLES_MAX", (1,)),
+    Knob("scheduler.planner.new_job", "EVALUATED_NODES_MAX", (0,), always=True),
+    Knob("scheduler.planner.system_claims", "NODES_PER_REFRESH", (1,)),
+    # Beyond these, sessions move only to balance the replicas, and a stopping replica hands its sessions over.
+    Knob("scheduler.sessions.redirect", "LARGE_SHARE", (0,)),
+    Knob("scheduler.sessions.redirect", "UNDRAINED_MAX", (0, 1)),
+)
+"""Limits that select another path in a large cluster. Only plans with `acts_large` lower them."""
 SHORT_WAITS: Final = (
     Knob("scheduler.state.apply.placement.reservation", "WAITED_MS", (1_000,)),
     Knob("scheduler.controllers.reservation", "POLL_S", (0.5,)),
@@ -78,6 +93,13 @@ def draw_knobs(seed: int) -> dict[Knob, float]:
     rng = stream(seed, "knobs")
     chosen = [(knob, rng.random() < OVERRIDE_PROBABILITY or knob.always, rng.choice(knob.values)) for knob in KNOBS]
     return {knob: value for knob, enabled, value in chosen if enabled}
+
+
+def draw_large_cluster(seed: int) -> tuple[Knob, ...]:
+    """Return about half of the `LARGE_CLUSTER` knobs, each with one value."""
+    rng = stream(seed, "large cluster")
+    chosen = [knob for knob in LARGE_CLUSTER if rng.random() < 0.5 or knob.always]
+    return tuple(Knob(knob.module, knob.name, (rng.choice(knob.values),)) for knob in chosen)
 
 
 @contextmanager

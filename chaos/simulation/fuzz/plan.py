@@ -426,6 +426,8 @@ class Plan(Struct, frozen=True):
     has_releases: bool = False
     """Whether the load comes from `workloads.releases`, so that an oracle can tell which revisions work."""
     mishaps: tuple[Mishap, ...] = ()
+    acts_large: bool = False
+    """Whether the scheduler's limits are so low that it takes the paths for large clusters and jobs."""
 
     @property
     def surviving_agents(self) -> tuple[str, ...]:

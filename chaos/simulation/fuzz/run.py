@@ -18,7 +18,7 @@ from chaos.simulation.backend import sim_backend
 from chaos.simulation.cluster import SimApi, SimCluster, UnexpectedExit, describe_error
 from chaos.simulation.configs import API_TOKEN, TRACE, api_address
 from chaos.simulation.fuzz.campaign import RunPlan
-from chaos.simulation.fuzz.knobs import PROMPT_REPORTS, SHORT_WAITS, override_knobs
+from chaos.simulation.fuzz.knobs import PROMPT_REPORTS, SHORT_WAITS, draw_large_cluster, override_knobs
 from chaos.simulation.fuzz.oracles.affinity import affinity_model, check_affinity
 from chaos.simulation.fuzz.oracles.clocks import check_cluster_time
 from chaos.simulation.fuzz.oracles.disruption import check_disruption
@@ -116,7 +116,8 @@ def run_plan(
     recording.observers.append(timeline.observe)
     extra_knobs = SHORT_WAITS if {DEFRAG_BLOCKED_JOB, STARVING_JOB} & set(job_names(plan.load)) else ()
     release_knobs = (PROMPT_REPORTS,) if plan.has_releases else ()
-    with override_knobs(plan.seed, *extra_knobs, *release_knobs), world:
+    size_knobs = draw_large_cluster(plan.seed) if plan.acts_large else ()
+    with override_knobs(plan.seed, *extra_knobs, *release_knobs, *size_knobs), world:
         observations = _simulate(world, plan, timeline, witness)
         if witness is not None:
             observations.failures += check_story(trace_of(recording.records_by_process), witness)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from msgspec.structs import replace
+
 from chaos.faults.parameters import as_duration
 from chaos.faults.steps import Step
 from chaos.simulation.fuzz.faults import step_on
@@ -16,10 +18,17 @@ from chaos.simulation.profile import Profile, Transport, draw_profile, stream
 FULL_CLUSTER_PERCENT: Final = 14
 OUTAGE_PERCENT: Final = 6
 RELEASES_PERCENT: Final = 15
+ACTS_LARGE_PERCENT: Final = 30
+"""Percentage of the seeds of every kind that set `Plan.acts_large`."""
 
 
 def plan_of_seed(seed: int, transport: Transport | None = None, available: bool | None = None) -> Plan:
     """Return the plan that `skerry sim` runs for a seed. With `available`, it is always one with random faults."""
+    acts_large = stream(seed, "acts large").randrange(100) < ACTS_LARGE_PERCENT
+    return replace(_draw_any_kind(seed, transport, available), acts_large=acts_large)
+
+
+def _draw_any_kind(seed: int, transport: Transport | None, available: bool | None) -> Plan:
     percentile = stream(seed, "kind of plan").randrange(100)
     if available or percentile >= FULL_CLUSTER_PERCENT + OUTAGE_PERCENT + RELEASES_PERCENT:
         return draw_plan(seed, transport, available)
