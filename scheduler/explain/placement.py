@@ -331,7 +331,7 @@ def _without_holds(state: ClusterState, view: ClusterView, job: JobRecord, ordin
     ports = {port: dict(view.ports.get(port, {})) for port in job.ports}
     claimed = system_claims_against(state.store, job, ordinal, now_ms)
     for slot in dict.fromkeys([*state.store.holds.on, *claimed]):
-        free = state.store.holds.available_to(job, ordinal, slot, now_ms, overrides_nominations=False)
+        free = state.store.holds.available_to(job, ordinal, slot, now_ms)
         free.take(claimed.get(slot, ()))
         used[:, slot] = free.used
         if devices is not None:

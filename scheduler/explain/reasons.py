@@ -288,7 +288,7 @@ def _is_kept_off(store: StateStore, job: JobRecord, slot: int, now_ms: int, clai
     if job.is_system and job.ordinal_on.get(slot, NONE) not in job.pending:
         return False
     ordinal = job.ordinal_on.get(slot, next(job.pending.ready(), NONE))
-    free = store.holds.available_to(job, ordinal, slot, now_ms, overrides_nominations=False)
+    free = store.holds.available_to(job, ordinal, slot, now_ms)
     free.take(claims)
     lacks_room = free.check(job, len(job.pending) if job.spec.gang else 1) is not None
     return lacks_room and store.restart_holds.could_run(job, slot, waits=True)
@@ -297,8 +297,8 @@ def _is_kept_off(store: StateStore, job: JobRecord, slot: int, now_ms: int, clai
 def _nomination_note(store: StateStore, job: JobRecord, now_ms: int) -> str:
     """Describe the first nomination of another job that keeps this one from free capacity."""
     for holder, hold in store.holds.nominations():
-        looks_free = holder is not job and store.restart_holds.could_run(job, hold.slot)
-        if looks_free and _is_kept_off(store, job, hold.slot, now_ms):
+        goes_first = holder is not job and holder.spec.priority >= job.spec.priority
+        if goes_first and store.restart_holds.could_run(job, hold.slot) and _is_kept_off(store, job, hold.slot, now_ms):
             return f"; capacity on {store.nodes.names[hold.slot]} is being freed for {holder.allocation(hold.ordinal)}"
     return ""
 

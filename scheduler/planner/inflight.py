@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 
 from scheduler.engine.assume_cache import Assumption
 from scheduler.model.commands import Placement
@@ -86,6 +87,17 @@ class InFlightTracker:
         if not ordinals:
             del self._ordinals[entry.job]
         return entry
+
+    @contextmanager
+    def without(self, keys: Iterable[AttemptKey]) -> Iterator[None]:
+        """Hide placements inside the context. That is not one of the `changes`, so it wakes no blocked job."""
+        entries = {key: self.remove(key) for key in keys}
+        self.changes -= len(entries)
+        yield
+        changes = self.changes
+        for key, entry in entries.items():
+            self.add(key, entry)
+        self.changes = changes
 
     def clear(self) -> None:
         """Remove all placements, after the score table that assumed them was discarded."""

@@ -25,10 +25,10 @@ The code uses these terms:
 A cycle:
 
 1. Syncs the cache with the state, and assumes the nominations and the placements that are still in flight.
-2. Places the nominated allocations whose victims have exited.
-3. Goes through the priorities, highest first. A hold does not bind higher priorities, so restart holds and
-   reservations are assumed only when the cycle reaches theirs (`scheduler.state.holds`). Nominated allocations
-   get the first look at nodes that have become free, and system jobs get the first turn (`system_claims`).
+2. Finds the nominated allocations whose victims have exited.
+3. Goes through the priorities, highest first. A hold does not bind higher priorities, so it counts only once the cycle
+   reaches its own (`scheduler.state.holds`). The allocations of step 2 are placed then. Other nominated allocations get
+   the first look at nodes that have become free, and system jobs get the first turn (`system_claims`).
 4. Within a priority, lets namespaces take turns by their shares (`drf`), and their jobs in rotation. For each
    allocation, it picks a node, or else victims (`preemption`), and assumes the result. If there are neither, the job is
    skipped until the cluster changes (`blocked`). It does not hold up the jobs behind it.
@@ -41,8 +41,8 @@ local volume. `_place_holders` is for allocations whose capacity is held while t
 The update of a large job has too many restart holds to read in every cycle. Its replacements get cycles of their own,
 which consist of step 1 and `schedule_replacements` (`large_updates`).
 
-Preemption takes two plans. The first names the victims, and apply stops them and nominates the allocation. Step 2 of a
-later cycle proposes the actual placement.
+Preemption takes two plans. The first names the victims, and apply stops them and nominates the allocation. A later
+cycle proposes the actual placement.
 
 A cycle runs on the replica's event loop, so it has a budget of decisions. When that is spent, the plan says `more`, and
 the next cycle continues the rotation.
@@ -57,6 +57,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 from functools import cached_property
+from itertools import chain
 from operator import add
 from typing import Final
 
@@ -84,6 +85,7 @@ from scheduler.planner.addresses import FreeAddresses
 from scheduler.planner.blocked import LONG_QUEUE_JOBS, BlockCause, BlockedEvals, job_key
 from scheduler.planner.drf import NamespaceShares, namespace_turns
 from scheduler.planner.inflight import AttemptKey, InFlightPlacement, InFlightTracker
+from scheduler.planner.nominations import LowerNominations
 from scheduler.planner.preemption import PRIORITY_LOWEST, Preemption, find_preemption, lacks_capacity, within_reach
 from scheduler.planner.repack import Repacker
 from scheduler.planner.reservations import ReservedRequests
@@ -178,6 +180,12 @@ class SchedulingCycle:
         self._booked_slots = planner.state.store.holds.slots((HoldKind.BOOKING,))
         restart_holds = planner.restart_holds() if assumes_restarts else {}
         self.restarts = WithheldRestarts(planner.state.store, self._scope, planner.tracker, restart_holds)
+        self._lower_nominations = LowerNominations(self._scope, planner.tracker)
+        self._admitted: dict[int, list[tuple[JobRecord, list[Placement]]]] = {}
+        """By priority, the nominated allocations and gangs whose victims have exited."""
+        self._planned_slots: dict[int, None] = {}
+        self._planned_namespaces: dict[str, None] = {}
+        """Where this cycle has chosen a node for an allocation."""
         self._nominees: dict[int, dict[JobRecord, list[Placement]]] = {}
         """By priority and job, the nominations that still wait for their victims."""
         self._nominated_later: dict[str, tuple[int, ...]] = {}
@@ -194,23 +202,46 @@ class SchedulingCycle:
     def run(
         self,
         nominated: Sequence[Placement],
+        preempting: Sequence[AttemptKey],
         reservations: Sequence[Reservation],
         is_local: Callable[[str], bool] | None,
         left_out: Collection[str],
     ) -> None:
-        """Do steps 2 to 5 of the cycle, for all namespaces but `left_out`."""
+        """Do steps 2 to 5 of the cycle, for all namespaces but `left_out`.
+
+        The placements in `preempting` are in flight, and will be nominations once they are applied.
+        """
         jobs = self._state.store.jobs
         with self.table.cache.counting_assumed(), self._scope:
-            self._place_nominated(nominated, is_local)
+            self._sort_nominated(nominated, is_local)
             # A nominated job may be parked, and so be missing from the queue.
-            for priority in sorted(dict.fromkeys([*jobs.queue.priorities(), *self._nominees]), reverse=True):
+            priorities = sorted(dict.fromkeys([*jobs.queue.priorities(), *self._admitted, *self._nominees]))
+            waiting = [(placement.allocation, placement.attempt) for placement in nominated]
+            self._lower_nominations.hide([*waiting, *preempting], below=max(priorities, default=PRIORITY_LOWEST))
+            for priority in reversed(priorities):
+                self._reach_nominations(priority)
                 reservations = self._reach_reservations(reservations, priority, is_local)
                 if self.budget > 0:  # every job may have a priority of its own
                     self._schedule_priority(priority, is_local, left_out)
+            self._reach_nominations(PRIORITY_LOWEST)
             self._repack_if_needed()
 
-    def _place_nominated(self, nominated: Sequence[Placement], is_local: Callable[[str], bool] | None) -> None:
-        """Place the nominated allocations whose nodes are now clear. A gang is placed as a whole.
+    def _reach_nominations(self, priority: int) -> None:
+        """Count the nominations down to this priority again, and place those that are ready."""
+        store = self._state.store
+        if restored := self._lower_nominations.reach(priority):
+            self._shares.recount()
+            for slot in restored:
+                self._addresses.note_placed(slot)
+        for job, placements in self._admitted.get(priority, ()):
+            # If a higher priority may have taken what it needs, the next cycle decides.
+            shares_node = any(store.nodes.slot_of[placement.node] in self._planned_slots for placement in placements)
+            shares_quota = job.namespace in self._planned_namespaces and store.namespaces.has_quota(job.namespace)
+            if not (shares_node or shares_quota):
+                self.placements += placements
+
+    def _sort_nominated(self, nominated: Sequence[Placement], is_local: Callable[[str], bool] | None) -> None:
+        """Sort the nominated allocations into `_admitted` and `_nominees`. A gang is admitted as a whole.
 
         Their nodes are already chosen and assumed, so this only decides whether to propose them yet. Proposing one too
         early would cost it its nomination, because apply releases the nomination of a rejected placement.
@@ -232,7 +263,7 @@ class SchedulingCycle:
                 continue
             # The allocation may be in backoff again: its lost node may have returned and reported a failure.
             if job.pending.is_ready(ordinal) and self._admit_nominated(job, [placement]):
-                self.placements.append(placement)
+                self._note_admitted(job, [placement])
             else:
                 self._note_nominees(job, [placement])
         for job, members in gangs.items():
@@ -242,10 +273,13 @@ class SchedulingCycle:
             # nominations.
             is_incomplete = len(members) < len(job.pending)
             if is_incomplete or self._admit_nominated(job, members):
-                self.placements += members
+                self._note_admitted(job, members)
             else:
                 self._note_nominees(job, members)
-        self.budget -= len(self.placements)
+
+    def _note_admitted(self, job: JobRecord, nominated: list[Placement]) -> None:
+        self._admitted.setdefault(job.spec.priority, []).append((job, nominated))
+        self.budget -= len(nominated)
 
     def _note_later_nominations(self, nominated: Sequence[Placement]) -> None:
         """Fill in `_nominated_later`. The nominations of each node are given in order of precedence."""
@@ -409,10 +443,11 @@ class SchedulingCycle:
             return False
         nominees = [holder for holder, _ in store.holds.nominations_on(slot)]
         has_unapplied = self._planner.tracker.on_node.get(slot, 0) > len(nominees)
-        if has_unapplied or any(planned.node == placement.node for planned in self.placements):
+        admitted = (placements for jobs in self._admitted.values() for _, placements in jobs)
+        if has_unapplied or any(planned.node == placement.node for planned in chain.from_iterable(admitted)):
             return False  # the state does not show those placements yet
         count = nominees.count(job) if job.spec.gang else 1
-        free = store.holds.available_to(job, ordinal, slot, self._now_ms, overrides_nominations=False, count=count)
+        free = store.holds.available_to(job, ordinal, slot, self._now_ms, count=count)
         return free.check(job, count) is None
 
     def _has_hardware(self, job: JobRecord, nominated: Sequence[Placement]) -> bool:
@@ -757,9 +792,7 @@ class SchedulingCycle:
         stopping = [row for row in sorted(store.nodes.rows[slot]) if store.attempts.stop_index[row]]
         # On a node that is being vacated, it must also fit beside the nominations, or the moves would be in vain.
         for victims in (None, stopping) if store.is_being_vacated(slot) else (None,):
-            free = store.holds.available_to(
-                job, hold.ordinal, slot, self._now_ms, victims=victims, overrides_nominations=False, count=count
-            )
+            free = store.holds.available_to(job, hold.ordinal, slot, self._now_ms, victims=victims, count=count)
             if free.check(job, count) is not None:
                 return []
         nominations = (entry for entry in self._withheld if isinstance(entry, InFlightPlacement) and entry.slot == slot)
@@ -783,10 +816,10 @@ class SchedulingCycle:
     def _penalties(self, job: JobRecord, ordinal: int) -> Mapping[int, int]:
         store = self._state.store
         penalties = self.restarts.with_penalties(store.failures.penalties(job, ordinal))
-        if not store.jobs.pending_system:
+        if not (store.jobs.pending_system or self._lower_nominations.slots):
             return penalties
-        # A node on which a system job collects capacity looks emptiest, but is a replacement's last resort.
-        lent = dict.fromkeys(self._planner.system_claims.lent_slots(store, job), 1)
+        # A node on which a system job or a lower priority collects capacity looks emptiest, but is the last resort.
+        lent = dict.fromkeys([*self._planner.system_claims.lent_slots(store, job), *self._lower_nominations.slots], 1)
         if hold := self.restarts.of(job).get(ordinal):
             lent.pop(hold.slot, None)
         self.budget -= len(lent) // _PENALTIES_PER_DECISION
@@ -1147,6 +1180,7 @@ class SchedulingCycle:
         self._planner.tracker.add(key, entry)
         self._planner.blocked_evals.expire()  # it may satisfy the affinity of a blocked job
         self._addresses.note_placed(entry.slot)
+        self._planned_slots[entry.slot] = self._planned_namespaces[entry.record.namespace] = None
         if not entry.record.spec.gang:  # a gang's holds are still lent; see `_place_held_gang`
             self.restarts.note_placed(entry.record, entry.ordinal, entry.slot)
         if victims is not None:
@@ -1451,7 +1485,8 @@ class Planner:
             self._order_by_due_time()
         left_out = self._failed_namespaces if self._failed_cycles >= FAILED_CYCLES_MAX else {}
         waiting = [placement for key, placement in nominated.items() if key not in in_flight]
-        cycle.run(waiting, reserved, is_local, left_out)
+        preempting = [key for key, placement in in_flight.items() if placement.victims is not None]
+        cycle.run(waiting, preempting, reserved, is_local, left_out)
         if left_out or cycle.budget > 0:
             self._failed_cycles, self._failed_namespaces = 0, {}
         elif not cycle.placements:

@@ -568,7 +568,6 @@ class Holds:
         now_ms: int,
         *,
         victims: Sequence[int] | None = None,
-        overrides_nominations: bool = True,
         count: int = 1,
     ) -> FreeCapacity:
         """Return what is free on a node for one allocation of a job, or for its whole gang.
@@ -579,8 +578,6 @@ class Holds:
             slot: The node.
             now_ms: The Unix time at which the allocation would start.
             victims: If the placement preempts, the rows of the attempts whose capacity counts as free.
-            overrides_nominations: Whether nominations of lower priorities are ignored. Apply allows that, because a
-                plan may be older than a nomination. Planners leave all nominated capacity alone.
             count: How many members of a gang are to go to the node.
         """
         free = FreeCapacity(self._nodes, self._attempts, slot, victims or ())
@@ -598,7 +595,7 @@ class Holds:
                     break
             elif inherits and holder.spec.priority <= job.spec.priority:
                 continue
-            elif holder.spec.priority >= job.spec.priority or not overrides_nominations:
+            elif holder.spec.priority >= job.spec.priority:
                 counted.append((holder, hold))
                 claim = self.claim_of(holder)
                 # Nominations were found to fit in this order. In another order, their CPUs might not fit the NUMA
@@ -619,12 +616,12 @@ class Holds:
             free.take(self.booked_against(job, slot, now_ms, self.outranking(job)))
         elif not is_nominated:
             grows = any(own.is_for(job, ordinal) and self.grows_into_reservation(own) for own in restarts)
-            if grows or (not overrides_nominations and self._yields_to_reservation(job, slot)):
+            if grows or self._yields_to_reservation(job, slot):
                 free.take(self._reserved_against(job, slot, now_ms, preempts=bool(victims)))
         return free
 
     def _yields_to_reservation(self, job: JobRecord, slot: int) -> bool:
-        """Return whether planners leave the job's inherited place on a node to a higher priority's reservation."""
+        """Return whether the job must leave its inherited place on a node to a higher priority's reservation."""
         if job.is_pinned or job.spec.gang:
             return False
         return any(other.spec.priority > job.spec.priority for other, _ in self.on_node(slot, (HoldKind.RESERVATION,)))
@@ -646,7 +643,7 @@ class Holds:
             keeps_its_place = is_updated and owner.spec.priority >= job.spec.priority
             if self._attempts.stop_index[row] and not keeps_its_place:
                 leaving.append(row)
-        later = self.available_to(job, ordinal, slot, now_ms, victims=leaving, overrides_nominations=False)
+        later = self.available_to(job, ordinal, slot, now_ms, victims=leaving)
         return later.check(job, count) is None
 
     def grows_into_reservation(self, own: RestartHold) -> bool:

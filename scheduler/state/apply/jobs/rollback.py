@@ -115,7 +115,7 @@ def _fails_to_fit(store: StateStore, job: JobRecord, ordinal: int, now_ms: int) 
     if not ClaimQuota(store).covers(job, [ordinal] * count):
         return True
     slots = _nodes_for(store, job, ordinal)[: NODES_MAX + count]
-    free = (store.holds.available_to(job, ordinal, slot, now_ms, overrides_nominations=False) for slot in slots)
+    free = (store.holds.available_to(job, ordinal, slot, now_ms) for slot in slots)
     return not any(total >= count for total in accumulate(capacity.fit_count(job, count) for capacity in free))
 
 

@@ -67,7 +67,7 @@ def admits_replacements(store: StateStore, system_job: JobRecord, job: JobRecord
 def fits_now(store: StateStore, job: JobRecord, slot: int, claims: Mapping[JobRecord, Claim], now_ms: int) -> bool:
     """Return whether a system job with one of a node's `claims` waits for nothing but its planner."""
     with WorkingOn(job.id):
-        free = store.holds.available_to(job, job.ordinal_on[slot], slot, now_ms, overrides_nominations=False)
+        free = store.holds.available_to(job, job.ordinal_on[slot], slot, now_ms)
         free.take(claim for other, claim in claims.items() if precedes(other, job))
         return free.check(job) is None
 

@@ -157,7 +157,7 @@ def test_planner_places_exactly_what_is_available(seed: int) -> None:
     world, probe = random_holds(Random(seed), 4, replicas=30)
     store, available = world.state.store, Counter[str]()
     for node in NODES:
-        free = store.holds.available_to(probe, 0, store.nodes.slot_of[node], world.now_ms, overrides_nominations=False)
+        free = store.holds.available_to(probe, 0, store.nodes.slot_of[node], world.now_ms)
         available[node] = count = free.fit_count(probe, 30)
         assert free.check(probe, count + 1) is not None
         assert count == 0 or free.check(probe, count) is None
