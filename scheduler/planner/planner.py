@@ -1404,6 +1404,7 @@ class Planner:
         self._victims: tuple[int, dict[tuple[str, int], int | None]] = (-1, {})
         """(log index, the rows of in-flight victims by allocation and epoch at that index)."""
         self.awaited: Sequence[str] = ()
+        self._skipped: Collection[AttemptKey] = ()
         self._present: tuple[object, Mask] = (None, np.zeros(0, dtype=bool))
         self.total_capacity: Amounts = {}  # the total capacity of all nodes
 
@@ -1439,9 +1440,10 @@ class Planner:
         jobs = self.state.store.jobs
         jobs.promote(now_ms)
         self._ownership = ownership
-        if awaited != self.awaited:
-            self.awaited = awaited
+        # A job may have been blocked only because its attempt was skipped, and no stamp shows the end of that.
+        if awaited != self.awaited or any(key not in skip for key in self._skipped):
             self.retry_all()
+        self.awaited, self._skipped = awaited, skip
         is_parking = self.blocked_evals.is_parking
         if not jobs.queue and not is_parking:
             return ProposedPlan((), (), more=False)

@@ -26,6 +26,7 @@ from scheduler.model.types import (
 )
 from scheduler.planner.planner import Planner
 from tests.support.budget import examples
+from tests.support.scheduler.inherited_places import spec, stop_all, two_nodes
 from tests.support.scheduler.scheduler_world import BAD, OK, SchedulerWorld, job
 from tests.support.scheduler.state_queries import job_detail
 
@@ -380,3 +381,13 @@ def test_in_flight_plan_may_name_a_garbage_collected_victim() -> None:
     doubtful = {("default/api.0", 1): Placement("default/api.0", 1, 1, "a1", 1, (("default/gone.0", 2),))}
     (made,) = Planner(world.state).plan(world.now_ms, in_flight=doubtful).placements
     assert [name for name, _ in made.victims] == ["default/db.0"]
+
+
+def test_job_that_was_blocked_while_its_attempt_was_skipped_is_retried_afterwards() -> None:
+    world = two_nodes(spec("web", 600), quota=600)
+    world.submit(spec("web", 600, release=2))
+    stop_all(world)
+    assert world.planner.plan(world.now_ms, skip={("default/web.0", 2)}).placements == ()
+    world.submit(spec("other", 600))
+    assert "default/web" in world.planner.plan(world.now_ms, skip={("default/web.0", 2)}).blocked
+    assert world.settle() == ["web.0"]
