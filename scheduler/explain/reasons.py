@@ -32,7 +32,7 @@ from scheduler.model.types import (
 )
 from scheduler.model.units import format_duration, format_time
 from scheduler.planner.preemption import passing_without
-from scheduler.planner.restart_holds import skewing
+from scheduler.planner.restart_holds import closed_by_rule
 from scheduler.state import lost_quota, views
 from scheduler.state.apply.jobs import progress
 from scheduler.state.apply.nodes.attributes import describe_evictions
@@ -235,7 +235,9 @@ def _nominees_with_quota(store: StateStore, job: JobRecord, ordinal: int) -> dic
     if not nominations or any(holder is job for holder, _ in nominations):
         return {}
     nominees = {
-        holder.allocation(hold.ordinal): holder for holder, hold in nominations if holder.namespace == job.namespace
+        holder.allocation(hold.ordinal): holder
+        for holder, hold in nominations
+        if holder.namespace == job.namespace and holder.spec.priority >= job.spec.priority
     }
     for restart in store.restart_holds.holding_quota_against(job, ordinal):  # these are counted already
         nominees.pop(restart.holder, None)
@@ -386,14 +388,18 @@ def _held_for_restart(state: ClusterState, job: JobRecord) -> str:
 
 def _repelled_by_holder(store: StateStore, job: JobRecord) -> str:
     """Describe the rule that would keep a restarting job from its place, if this job went there first."""
-    for holder, _ in store.holds.restarting() if store.jobs.depends_on_workloads(job) else ():
-        if holder is job or holder.spec.priority < job.spec.priority:
+    if not (job.is_pinned or store.jobs.depends_on_workloads(job)):
+        return ""
+    ordinal = next(store.revisions.among(job, job.pending.ready()), NONE)
+    is_holder = any(hold.is_for(job, ordinal) for hold in store.restart_holds.of(job.stored))
+    for holder, _ in store.holds.restarting():
+        if holder.spec.priority < job.spec.priority:
             continue
         holds = store.restart_holds.of(holder)
-        if store.restart_holds.repelled(job, holds):
-            return f"; anti-affinity keeps it away from the places that are held for {holder.id}"
-        if skewing(store, job, holds):
-            return f"; topology spread keeps it away from the places that are held for {holder.id}"
+        respected = [hold for hold in holds if not (hold.is_for(job, ordinal) or hold.is_shared_within(job))]
+        for rule, slots in closed_by_rule(store, job, respected, is_holder=is_holder).items():
+            if slots:
+                return f"; {rule} keeps it away from the places that are held for {holder.id}"
     return ""
 
 

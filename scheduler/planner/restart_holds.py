@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Final
 
@@ -141,12 +141,12 @@ class WithheldRestarts:
             return []
         rules, count = self._store.restart_holds, len(job.pending) if job.spec.gang else 1
         respected = [hold for hold in self._assumed if not hold.is_shared_within(job)]
-        # A holder may move within its own topology domain, or change domains with another holder of its job.
-        repelling = [hold for hold in respected if not is_holder or hold.is_tied or hold.job is not job]
         # Two holders of equal priority must not wait for each other.
         priority = job.spec.priority + 1 if is_holder else job.spec.priority
-        repelling += [hold for hold in self._planned if hold.job is not job and hold.job.spec.priority >= priority]
-        closed = rules.repelled(job, repelling) + skewing(self._store, job, respected)
+        planned = [hold for hold in self._planned if hold.job is not job and hold.job.spec.priority >= priority]
+        closed = rules.with_volumes_held(job, planned) + rules.repelled(job, planned)
+        for slots in closed_by_rule(self._store, job, respected, is_holder=is_holder).values():
+            closed += slots
         by_slot: dict[int, list[RestartHold]] = {}
         for hold in respected:
             by_slot.setdefault(hold.slot, []).append(hold)
@@ -161,7 +161,20 @@ class WithheldRestarts:
         return {**{hold.slot: 1 for hold in self._lower if hold.is_tied and hold.slot != NONE}, **penalties}
 
 
-def skewing(store: StateStore, job: JobRecord, holds: Iterable[RestartHold]) -> list[int]:
+def closed_by_rule(
+    store: StateStore, job: JobRecord, respected: Collection[RestartHold], *, is_holder: bool
+) -> dict[str, list[int]]:
+    """Return the nodes on which the job would keep a holder from its place, by the name of the rule."""
+    # A holder may move within its own topology domain, or change domains with another holder of its job.
+    repelling = [hold for hold in respected if not is_holder or hold.is_tied or hold.job is not job]
+    return {
+        "its local volume": store.restart_holds.with_volumes_held(job, repelling),
+        "anti-affinity": store.restart_holds.repelled(job, repelling),
+        "topology spread": _skewing(store, job, respected),
+    }
+
+
+def _skewing(store: StateStore, job: JobRecord, holds: Iterable[RestartHold]) -> list[int]:
     """Return the nodes on which the job's pending allocations could use up the skew that a holder needs to return."""
     if not hard(job.spec.rules.spread):  # the holder's last attempt would not have kept it out either
         return []

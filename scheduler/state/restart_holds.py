@@ -499,7 +499,9 @@ class RestartHolds(Struct, frozen=True):
     def holding_quota_against(self, job: JobRecord, ordinal: int) -> list[RestartHold]:
         """Return the holds whose quota an allocation must leave alone."""
         stored = (row for row in self.holds.of(job.number, HoldKind.RESTART) if row.ordinal == ordinal or job.spec.gang)
-        own = next((hold for row in stored for hold in self._evaluate([(job, row)])), None)
+        holds = (hold for row in stored for hold in self._evaluate([(job, row)]))
+        # The members of a gang own their holds together, but only within one revision.
+        own = next((hold for hold in holds if hold.job.revision_start == job.revision_start), None)
         needs_own = own is None or not job.live
         holders = (holder for holder, _ in self.holds.restarting(job.namespace) if needs_own or holder is not job)
         return quota_respected_by(self.namespaces, job, own, (hold for holder in holders for hold in self.of(holder)))
@@ -552,16 +554,22 @@ class RestartHolds(Struct, frozen=True):
             return True
         return self.dynamic_ports.has_room(slot, job.namespace, job.free_ports_needed + ports)
 
-    def repelled(self, job: JobRecord, holds: Collection[RestartHold]) -> list[int]:
-        """Return the nodes on which the job would shut out a holder, by anti-affinity or as a writer."""
+    def with_volumes_held(self, job: JobRecord, holds: Collection[RestartHold]) -> list[int]:
+        """Return the nodes on which the job would shut out a holder, because a volume has only one writer."""
         slots: list[int] = []
         holds = [hold for hold in holds if hold.slot != NONE]
         for volume, writes in claims_of(job.spec.workload, 0).items():
             others = (hold for hold in holds if writes and hold.job is not job and hold.ordinal != SHARED)
             slots += [hold.slot for hold in others if claims_of(hold.job.spec.workload, hold.ordinal).get(volume)]
+        return slots
+
+    def repelled(self, job: JobRecord, holds: Collection[RestartHold]) -> list[int]:
+        """Return the nodes on which the job would shut out a holder by anti-affinity."""
+        slots: list[int] = []
         held_slots: dict[JobRecord, list[int]] = {}
         for hold in holds:
-            held_slots.setdefault(hold.job, []).append(hold.slot)
+            if hold.slot != NONE:
+                held_slots.setdefault(hold.job, []).append(hold.slot)
         for holder, held in held_slots.items():
             for owner, other in ((job, holder), (holder, job)):
                 for term in owner.spec.rules.pod_affinity.required_anti:
