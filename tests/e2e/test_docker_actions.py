@@ -359,7 +359,10 @@ def test_trace_of_the_actions(lab: Lab, tmp_path: Path) -> None:
 
     faults = observed_faults(read_trace(tmp_path / "trace"))
     for action in lab.actions:
-        is_brief_cut = action.kind == "disconnect" and action.undoing_s - action.done_s < FAILOVER_MS / 1000
+        # The story blames the silence after a restart on that restart, and a busy machine takes seconds for one.
+        restarts = (other for other in lab.actions if other.kind == "restart" and other.ended_s < action.undoing_s)
+        quiet_since_s = max([action.done_s, *(restart.ended_s for restart in restarts)])
+        is_brief_cut = action.kind == "disconnect" and action.undoing_s - quiet_since_s < FAILOVER_MS / 1000
         if action.service in (*REPLICAS, *AGENTS, "proxy") and not is_brief_cut:
             told = [fault for fault in faults if is_effect(fault, action)]
             assert told, f"{action} was not observed"
