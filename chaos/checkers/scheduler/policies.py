@@ -65,6 +65,7 @@ class RunningAllocations:
         running: (epoch, node) by job and allocation.
         probed: The last epoch of each allocation that was reported as unready.
         outdated: The (allocation, epoch) of the attempts that were placed with an earlier revision.
+        maybe_stopped: Those of the attempts that a scale-down was removing one at a time. It may have been undone.
     """
 
     KINDS = ("job", "status", "place", "node", "preempt", "roll", "migrate", "keep")
@@ -78,6 +79,7 @@ class RunningAllocations:
         self.running: dict[str, dict[str, tuple[int, str]]] = {}
         self.probed: dict[str, int] = {}
         self.outdated: set[tuple[str, int]] = set()
+        self.maybe_stopped: set[tuple[str, int]] = set()
         self._placed: dict[str, int] = {}
         """The newest epoch of each allocation."""
         self._stopped: dict[str, int] = {}
@@ -202,16 +204,19 @@ class RunningAllocations:
         if event.get("do") == "stop":  # the job may be submitted again before its attempts have exited
             self._stop([f"{job}.{ordinal}" for ordinal in ReplicaOrdinals.of(event).listed(self._surge.get(job, 0))])
         if event.has("replicas"):
-            self._scaled(job, ReplicaOrdinals.of(event))
+            self._scaled(job, ReplicaOrdinals.of(event), is_ordered="ordered" in event.mapping("rules"))
 
-    def _scaled(self, job: str, replicas: ReplicaOrdinals) -> None:
+    def _scaled(self, job: str, replicas: ReplicaOrdinals, *, is_ordered: bool) -> None:
         """Stop the allocations that a scale-down removes. A later surge may use their ordinals again."""
         before, surge = self._replicas.get(job, ReplicaOrdinals()), self._surge.get(job, 0)
         self._replicas[job] = replicas
-        if replicas != before:
-            self._stop(
-                [f"{job}.{ordinal}" for ordinal in before.listed(surge) if not replicas.includes(ordinal, surge)]
-            )
+        if replicas == before:
+            return
+        removed = [f"{job}.{ordinal}" for ordinal in before.listed(surge) if not replicas.includes(ordinal, surge)]
+        if is_ordered:
+            self.maybe_stopped.update((name, self._placed.get(name, 0)) for name in removed)
+        else:
+            self._stop(removed)
 
     def _ended(self, event: Event) -> None:
         allocation = event.text("allocation")
@@ -349,7 +354,8 @@ class _Rollout:
             elif self._is_ready(name, epoch, now_s, began, margin_s=skew_s, is_old=is_old):
                 # The trace does not show exactly when a new allocation passed its probes and its `ready_ms` began.
                 is_new_and_probed = not is_old and allocations.probed.get(name) == epoch
-                if not (self._settings["ready_ms"] and is_new_and_probed):
+                is_doubtful = self._settings["ready_ms"] and is_new_and_probed
+                if not is_doubtful and (name, epoch) not in allocations.maybe_stopped:
                     stops_ready_allocation = True
 
         # Stopping only unready allocations costs no availability, so it is allowed even below the minimum.

@@ -41,3 +41,23 @@ def test_rollout_is_not_blamed_for_a_copy_that_a_stop_has_already_ended(was_stop
     replica.line("job", do="submit", job="default/web", index=6, version=3, replicas=2, rolls=rolls)
     replica.line("roll", job="default/web", index=6, version=3, phase="rolling", replaced=[0])
     assert rollout_limits(trace_of(records(builder))).ok is was_stopped
+
+
+@pytest.mark.parametrize(
+    ("ordered", "replaced", "is_ok"), [(True, [0], True), (False, [0], False), (True, [1, 2], True)]
+)
+def test_copy_that_an_ordered_scale_down_may_not_have_reached_favours_the_rollout(
+    ordered: bool, replaced: list[int], is_ok: bool
+) -> None:
+    builder = TraceBuilder()
+    replica = builder.start("n1", "00000001")
+    job = {"do": "submit", "job": "default/web", "rules": {"ordered": 1} if ordered else {}}
+    replica.line("job", **job, index=1, version=1, replicas=3)
+    for ordinal in range(3):
+        replica.line("place", do="bind", allocation=f"default/web.{ordinal}", node="a1", index=2, epoch=2)
+    replica.line("status", index=3, node="a1", reports=[[f"default/web.{at}", 2, 1, "running"] for at in range(3)])
+    rolls = {"replicas": 3, "unavailable_max": 1, "ready_ms": 0, "canary": 0, "surge_max": 0}
+    replica.line("job", **job, index=4, version=2, replicas=1)
+    replica.line("job", **job, index=5, version=3, replicas=3, rolls=rolls)
+    replica.line("roll", job="default/web", index=6, version=3, phase="rolling", replaced=replaced)
+    assert rollout_limits(trace_of(records(builder))).ok is is_ok
