@@ -64,12 +64,15 @@ KNOBS: Final = (
     # With production's value, a leader would give up its shard only after the faults.
     Knob("scheduler.controllers.shards", "STABLE_LEADER_S", (1.0, 4.0), always=True),
 )
-LARGE_CLUSTER: Final = (
-    # Beyond these limits, a job's restart holds are added up by node, and planners avoid evaluating them.
+HOLD_CAPS: Final = (
     Knob("scheduler.state.restart_holds", "UNTIED_MAX", (2, 4)),
     Knob("scheduler.state.restart_holds", "UPDATED_MAX", (2, 4)),
     Knob("scheduler.state.restart_holds", "FIRST_HOLDS", (1,)),
     Knob("scheduler.state.shared_places", "NODES_MAX", (2,)),
+)
+"""Beyond these limits, a job's restart holds are added up by node, and then its places are not kept at all."""
+LARGE_CLUSTER: Final = (
+    # Beyond these limits, planners avoid evaluating the holds.
     Knob("scheduler.planner.large_updates", "SMALL_JOB_MAX", (0, 2), always=True),
     Knob("scheduler.planner.large_updates", "CYCLES_MAX", (1,)),
     Knob("scheduler.planner.new_job", "EVALUATED_NODES_MAX", (0,), always=True),
@@ -95,10 +98,16 @@ def draw_knobs(seed: int) -> dict[Knob, float]:
     return {knob: value for knob, enabled, value in chosen if enabled}
 
 
+def caps_holds(seed: int) -> bool:
+    """Return whether a seed that `acts_large` also lowers the `HOLD_CAPS`."""
+    return stream(seed, "hold caps").random() < 0.5
+
+
 def draw_large_cluster(seed: int) -> tuple[Knob, ...]:
-    """Return about half of the `LARGE_CLUSTER` knobs, each with one value."""
+    """Return about half of the knobs that the seed may lower, each with one value."""
     rng = stream(seed, "large cluster")
-    chosen = [knob for knob in LARGE_CLUSTER if rng.random() < 0.5 or knob.always]
+    knobs = (*LARGE_CLUSTER, *HOLD_CAPS) if caps_holds(seed) else LARGE_CLUSTER
+    chosen = [knob for knob in knobs if rng.random() < 0.5 or knob.always]
     return tuple(Knob(knob.module, knob.name, (rng.choice(knob.values),)) for knob in chosen)
 
 

@@ -20,7 +20,7 @@ from chaos.faults.steps import Step
 from chaos.scenario.schema import parse_scenario
 from chaos.simulation.fuzz.campaign import without_gc
 from chaos.simulation.fuzz.faults import step_on
-from chaos.simulation.fuzz.knobs import KNOBS, LARGE_CLUSTER, draw_knobs, draw_large_cluster, override_knobs
+from chaos.simulation.fuzz.knobs import HOLD_CAPS, KNOBS, LARGE_CLUSTER, draw_knobs, draw_large_cluster, override_knobs
 from chaos.simulation.fuzz.plan import Plan, draw_applications, draw_plan
 from chaos.simulation.fuzz.run import runner
 from chaos.simulation.fuzz.seeds import plan_of_seed
@@ -169,10 +169,10 @@ def test_docs_table_shows_missed_mutations_and_keeps_other_rows() -> None:
 
 
 def test_some_seeds_lower_each_limit_of_a_large_cluster() -> None:
-    seeds = [seed for seed in range(40) if plan_of_seed(seed).acts_large]
+    seeds = [seed for seed in range(60) if plan_of_seed(seed).acts_large]
     lowered = {(knob.module, knob.name) for seed in seeds for knob in draw_large_cluster(seed)}
-    assert lowered == {(knob.module, knob.name) for knob in LARGE_CLUSTER}
-    for knob in LARGE_CLUSTER:
+    assert lowered == {(knob.module, knob.name) for knob in (*LARGE_CLUSTER, *HOLD_CAPS)}
+    for knob in (*LARGE_CLUSTER, *HOLD_CAPS):
         assert max(knob.values) < getattr(importlib.import_module(knob.module), knob.name)
 
 

@@ -9,10 +9,12 @@ checks that the replicas were right to tell it. Available jobs are left to the c
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from typing import Final
 
 from agents.sandboxer import stop_reasons
+from chaos.simulation.fuzz.knobs import caps_holds
 from chaos.simulation.fuzz.oracles.timeline import Attempt, Cause, ClusterModel, Job
 from chaos.simulation.fuzz.oracles.waits import IdleCapacity, Places
 from chaos.simulation.fuzz.plan import Plan
@@ -32,7 +34,8 @@ def check_disruption(events: Iterable[Event], plan: Plan, end_s: float) -> list[
     lease_s = plan.profile.lease.duration_ms / 1000
     places = Places(model)
     idle = IdleCapacity(model, places, plan.profile)
-    rules = [_Stops(model).check, places.check]
+    check_places = partial(_check_places, places, is_capped=plan.acts_large and caps_holds(plan.seed))
+    rules: list[Callable[[Event], Iterable[str]]] = [_Stops(model).check, check_places]
     if all(step.definition.group != "clock" for step in plan.faults):
         rules.append(_Rollbacks(model, lease_s).check)
     if plan.has_simple_jobs:
@@ -46,6 +49,12 @@ def check_disruption(events: Iterable[Event], plan: Plan, end_s: float) -> list[
                 problems.setdefault(number, problem)
         model.apply(event)
     return [Failure(CHECKER, problem) for problem in problems.values()]
+
+
+def _check_places(places: Places, event: Event, *, is_capped: bool) -> list[str]:
+    """Follow the places in any case, because `IdleCapacity` reads them. Beyond the caps on holds, none is promised."""
+    problems = list(places.check(event))
+    return [] if is_capped else problems
 
 
 class _Stops:
