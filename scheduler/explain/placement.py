@@ -8,6 +8,7 @@ ignoring the capacity that it holds itself. Why an allocation is where it is com
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
 from operator import le
 from typing import Final
 
@@ -20,7 +21,7 @@ from scheduler.engine.filters import FITS, Verdicts
 from scheduler.engine.inputs import ClusterView, PlacementRequest
 from scheduler.engine.rules import gpus, selectors, taints, topology_spread
 from scheduler.engine.rules.domain_counts import combined_mask
-from scheduler.engine.rules.resources import format_port
+from scheduler.engine.rules.resources import Amounts, format_port
 from scheduler.engine.rules.selectors import Int64s, Mask
 from scheduler.engine.selection import preference_scores
 from scheduler.errors import NeverFits
@@ -53,14 +54,17 @@ from scheduler.model.units import format_cpu, format_memory
 from scheduler.planner import gang
 from scheduler.state import views
 from scheduler.state.apply.jobs.dependencies import describe_awaited
+from scheduler.state.apply.jobs.deployment import placeless_allocations
 from scheduler.state.cluster_state import ClusterState
 from scheduler.state.tables.allocations import NONE
 from scheduler.state.tables.jobs import JobRecord
+from scheduler.state.tables.namespaces import over_quota
 from scheduler.state.tables.nodes import Registration, pool_exists
 from scheduler.state.tables.volumes import claims_of
 from scheduler.state.views import request_for, state_of
 
 NODES_SHOWN: Final = 100
+ALLOCATIONS_NAMED: Final = 8
 _PPM: Final = 1_000_000
 _FORMATTERS: Final[dict[str, Callable[[int], str]]] = {
     "cpu": format_cpu,
@@ -186,6 +190,7 @@ def _build_explanation(
         priority=record.spec.priority,
         placed=not len(record.pending) and not record.stopped,
         reason=reason(state, record, row, node_counts, nearest, now_ms, blocking_budgets, gang_capacity)
+        + "".join(f"; {why}" for why in [describe_placeless(state, job)] if why)
         + feature_notes(state.store, record),
         counts=asdict(allocation_counts) | node_counts,
         nodes=_nodes(state, view, request, verdicts),
@@ -244,10 +249,45 @@ def is_held_back(job: JobRecord) -> bool:
 def why_not_placed(state: ClusterState, job: str, now_ms: int, absent: Sequence[str] = ()) -> str:
     """Return a one-line reason why the job is not fully placed, or "" if it is."""
     record = state.store.jobs.get(job)
-    if record is None or not (len(record.pending) or is_held_back(record) or describe_unknown(state, record)):
+    if record is None:
         return ""
+    if not (len(record.pending) or is_held_back(record) or describe_unknown(state, record)):
+        return describe_placeless(state, record)
     explanation = explain(state, job, now_ms, absent)
     return "" if explanation is None else explanation.reason
+
+
+def describe_placeless(state: ClusterState, job: JobRecord) -> str:
+    """Name the allocations that a rollout cannot replace, and what the first one's node lacks. "" if there are none."""
+    with state.store.jobs.guard(job, "explaining"):
+        ordinals = [] if job.quarantine else placeless_allocations(state.store, job)
+        if not ordinals:
+            return ""
+        names = ", ".join(map(job.allocation, ordinals[:ALLOCATIONS_NAMED]))
+        more = f" and {len(ordinals) - ALLOCATIONS_NAMED} more" if len(ordinals) > ALLOCATIONS_NAMED else ""
+        # If the copies stop together, one may wait only because of another.
+        rows = (row for row in map(job.newest_row, ordinals[:NODES_SHOWN]) if row != NONE)
+        remedies = next(filter(None, (_remedies_in_place(state, job, row) for row in rows)), "")
+    return (
+        f"the rollout leaves {names}{more} alone while a replacement would have no place: "
+        f"{remedies or 'they do not fit together, or the free capacity or quota is held for other jobs'}; "
+        f"to go ahead anyway, run `skerry stop {job.id}` and submit the job again"
+    )
+
+
+def _remedies_in_place(state: ClusterState, job: JobRecord, row: int) -> str:
+    """Say what would let the job's current revision replace an attempt on its own node, or return ""."""
+    store, slot = state.store, state.store.attempts.node[row]
+    view, request = state.cluster_view(), request_for(job, store.nodes.capacities.resources)
+    with ExitStack() as without_attempt:
+        freed: Amounts = {}
+        if store.is_live(row):
+            view, request = _without_attempt(state, view, request, row)
+            without_attempt.enter_context(store.jobs.workloads.without(job.id, slot))
+            freed = {name: -amount for name, amount in store.attempts.usage(row).items()}
+        if quota := over_quota(store.namespaces, job.namespace, job.usage, held=freed):
+            return f"{quota.reason}; {quota.change}"
+        return "; ".join(_changes(state, view, request, slot, if_empty=False))
 
 
 def check_feasible(state: ClusterState, job: ResolvedJob) -> NeverFits | None:

@@ -42,13 +42,14 @@ class ClaimQuota:
             holds = (hold for hold in self._holds_of(stored) if hold.ordinal != SHARED)
             holder = store.revisions.record(stored, ordinal)
             own = next((hold for hold in holds if ordinal == NONE or hold.is_for(holder, ordinal)), None)
-            return self._held_by_others(job, own)
+            return self.held_by_others(job, own)
         key = job.namespace, job.spec.priority
         if key not in self._held:
-            self._held[key] = self._held_by_others(job, None)
+            self._held[key] = self.held_by_others(job, None)
         return self._held[key]
 
-    def _held_by_others(self, job: JobRecord, own: RestartHold | None) -> Amounts:
+    def held_by_others(self, job: JobRecord, own: RestartHold | None) -> Amounts:
+        """Return the quota that other jobs' holds keep from an allocation whose own hold is `own`."""
         others = (holder for holder, _ in self._store.holds.restarting(job.namespace) if holder.number != job.number)
         holds = (hold for holder in others for hold in self._holds_of(holder))
         respected = quota_respected_by(self._store.namespaces, job, own, holds)

@@ -64,6 +64,21 @@ def test_scale_and_restart(cluster: CliCluster) -> None:
     assert "restarted" in cluster.run("job", "history", "daemon").stdout
 
 
+def test_restart_keeps_the_copy_on_a_cordoned_node_until_it_can_return(cluster: CliCluster) -> None:
+    before = attempts(cluster, "daemon")
+    cluster.json("node", "cordon", "a1")
+    try:
+        (warning,) = cluster.json("job", "restart", "daemon")["warnings"]
+        assert "uncordon a1" in warning
+        until(lambda: cluster.json("job", "show", "daemon")["rollout"]["updated"] == 1)
+        until(lambda: cluster.json("job", "show", "daemon")["counts"]["ready"] == 2)
+        assert before[0] in attempts(cluster, "daemon")
+        assert "uncordon a1" in cluster.json("explain", "daemon")["reason"]
+    finally:
+        cluster.json("node", "uncordon", "a1")
+    until(lambda: attempts(cluster, "daemon") == [(state, attempt + 1) for state, attempt in before])
+
+
 def test_scaling_down_keeps_the_ready_allocation(cluster: CliCluster) -> None:
     probe = {"exec": {"command": ["/bin/sh", "-c", 'test "${SKERRY_ALLOCATION##*.}" != 0']}, "periodSeconds": 1}
     submit(cluster, {"name": "uneven", "replicas": 2, **IDLE, "readinessProbe": probe}, "--no-wait")

@@ -202,6 +202,11 @@ def _check_replacements(verdict: Verdict, events: list[Event], seen: str) -> Non
                     verdict.violated(text, ordered[job], event)
 
 
+def _is_replaced_by(update: Event, allocation: str) -> bool:
+    """Return whether a `job` event, which replaces all allocations, or a `roll` event replaces this one."""
+    return update.k == "job" or allocation.rpartition(".")[2] in map(str, update.sequence("replaced"))
+
+
 def _check_recreation(verdict: Verdict, events: list[Event], seen: str) -> None:
     """Check that nothing is placed while an attempt from before a `Recreate` update lives, except on a lost node."""
     live: dict[str, dict[tuple[str, int], str]] = {}  # by job, the node of each attempt
@@ -217,6 +222,14 @@ def _check_recreation(verdict: Verdict, events: list[Event], seen: str) -> None:
                 updates.pop(job, None)
             elif revision == event.get("version") and event.get("outcome") != "unchanged":
                 updates[job] = event if job in updates else None
+            else:
+                updates.setdefault(job, None)
+        elif event.k == "roll" and (job := event.text("job")) in updates:
+            # An update that had to wait for places stops its old copies in one step of a rollout.
+            if any(ordinal not in event.sequence("moved") for ordinal in event.sequence("replaced")):
+                updates[job] = event
+            elif event.get("phase") == "done":
+                updates[job] = None
         elif event.k == "place":
             job, key = event.text("job"), (event.text("allocation"), event.number("epoch"))
             attempts = live.setdefault(job, {})
@@ -226,6 +239,7 @@ def _check_recreation(verdict: Verdict, events: list[Event], seen: str) -> None:
                 if (update := updates.get(job)) is not None:
                     verdict.checked += 1
                     # A committed attempt's epoch is the log index of its placement.
-                    if old := next((name for name, epoch in attempts if epoch < update.number("index")), ""):
+                    earlier = (name for name, epoch in attempts if epoch < update.number("index"))
+                    if old := next((name for name in earlier if _is_replaced_by(update, name)), ""):
                         verdict.violated(f"{key[0]} was placed before the old {old} had exited {seen}", update, event)
                 attempts[key] = event.text("node")

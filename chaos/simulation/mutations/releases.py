@@ -8,7 +8,8 @@ import numpy as np
 from msgspec.structs import replace
 
 from chaos.simulation.mutations.registry import mutation
-from scheduler.model.rollout import Fleet
+from scheduler.engine.rules.selectors import Mask
+from scheduler.model.rollout import Fleet, Step
 from scheduler.state.apply.jobs.deployment import _fleet
 from scheduler.state.pages import Int64s
 from scheduler.state.revisions import AllocationRevisions
@@ -78,7 +79,7 @@ def current_revision(store: StateStore, job: JobRecord) -> int:
     checker="rollout-finishes",
     lesson="a rollout also stalls when a node is down, which says nothing about the revision",
 )
-def always_at_fault(store: StateStore, job: JobRecord, unready: Sequence[int], now_ms: int) -> bool:
+def always_at_fault(store: StateStore, job: JobRecord, step: Step, now_ms: int) -> bool:
     """Blame the revision for every stall."""
     return True
 
@@ -91,3 +92,14 @@ def always_at_fault(store: StateStore, job: JobRecord, unready: Sequence[int], n
 )
 def track_nothing(self: object, job: JobRecord) -> None:
     """Leave every job out of the report of unready jobs."""
+
+
+@mutation(
+    "stops-without-a-place",
+    replaces="scheduler.state.apply.jobs.replacements:waiting",
+    checker="stop-needs-place",
+    lesson="a copy that is stopped for a replacement which fits nowhere never returns",
+)
+def nothing_waits(store: StateStore, job: JobRecord, ordinals: Int64s) -> Mask:
+    """Replace an allocation without asking whether its replacement can be placed."""
+    return np.zeros(len(ordinals), dtype=bool)

@@ -102,7 +102,7 @@ def everything_is_spare(self: Holds, reservation: Reservation, slot: int, count:
 
 @mutation(
     "reservation-ignores-held-quota",
-    replaces="scheduler.state.claim_quota:ClaimQuota._held_by_others",
+    replaces="scheduler.state.claim_quota:ClaimQuota.held_by_others",
     checker="placeable",
     lesson="a job that waits for a replacement's quota reserves the node that the replacement needs, so neither starts",
 )

@@ -10,6 +10,7 @@ import itertools
 import re
 import time
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import cache
 from typing import Annotated, Any, cast
 
@@ -48,6 +49,7 @@ from scheduler.explain.dry_run import dry_run
 from scheduler.explain.merges import losing_spec, lost_edit, merge_history
 from scheduler.explain.placement import (
     check_feasible,
+    describe_placeless,
     explain,
     has_no_nodes_yet,
     is_held_back,
@@ -203,7 +205,16 @@ class JobHandlers:
         expected = "pending" if job.cron == NO_CRON else "scheduled"
         response = await self._traced_write("submit", name, body.request_id, propose(), expected)
         span.set({"version": response.version, "index": response.index, "outcome": response.outcome})
-        return replace(response, warnings=await object_warnings(self._services, job), trace_id=span.trace_id)
+        warnings = (*await object_warnings(self._services, job), *self._rollout_warnings(call, name))
+        return replace(response, warnings=warnings, trace_id=span.trace_id)
+
+    def _rollout_warnings(self, call: Call, key: str) -> tuple[str, ...]:
+        """Name the allocations that the job's rollout cannot replace. They may go on with an old image or secret."""
+        state = self._services.state
+        with suppress(JobError):  # the write has succeeded, and the leader will quarantine the job
+            if (job := state.store.jobs.get(key)) is not None and (why := describe_placeless(state, job)):
+                return (hide_others(call.caller, state.store, why, prose=True),)
+        return ()
 
     async def plan(self, call: Call) -> JobPlan:
         """Report what submitting a job would do, without changing anything."""
@@ -277,7 +288,8 @@ class JobHandlers:
         store = self._services.state.store
         if (job := store.jobs.get(job_id(*job_path(call)))) is not None and job.spec.update.auto_rollback:
             check_rollback_targets(call.caller, store, job, job.spec)
-        return await self._change(RestartJob(*job_path(call), call.body.request_id, self._services.wall_ms()))
+        response = await self._change(RestartJob(*job_path(call), call.body.request_id, self._services.wall_ms()))
+        return replace(response, warnings=self._rollout_warnings(call, response.job))
 
     async def _change(self, command: ScaleJob | RestartJob) -> JobWriteResponse:
         proposal = self._services.proposer.propose(command, timeout_s=WRITE_S)
@@ -327,7 +339,7 @@ class JobHandlers:
                     f"{key} was rolled back as version {response.version}, but may await promotion: {error.message}",
                     hint=f"retry with the same request id, or run `skerry job promote {key}`",
                 ) from error
-        return replace(response, warnings=tuple(warnings))
+        return replace(response, warnings=(*warnings, *self._rollout_warnings(call, key)))
 
     async def recover(self, call: Call) -> JobWriteResponse:
         """Submit the specification of a provisional edit that lost, with the caller's own permissions."""
@@ -499,7 +511,8 @@ class JobHandlers:
             if current is None:
                 return ""
             held = describe_drain(state.store, current) or describe_progress(state.store, current)
-            return "; ".join(filter(None, (held, describe_restarting(state.store, current))))
+            whys = held, describe_restarting(state.store, current), describe_placeless(state, current)
+            return "; ".join(filter(None, whys))
         disconnected = await self._services.disconnected_nodes()
         try:
             async with self._services.explanations.take(call):

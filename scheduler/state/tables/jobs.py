@@ -629,6 +629,8 @@ class JobTable:
         """The IDs of the jobs that wait for a dependency, by its ID."""
         self.rolling: dict[int, None] = {}
         """Numbers of the jobs with a rollout in progress, surge allocations or revisions that `OnDelete` keeps."""
+        self.placeless: dict[int, None] = {}
+        """Those of them whose last step found no places. It is not replicated, and only predicts the cost of a step."""
         self.timers: dict[int, int] = {}
         """`JobRecord.timer_ms` by job number, for the jobs that have one."""
         self.touched: dict[int, None] = {}
@@ -795,6 +797,8 @@ class JobTable:
             self.awaited_by.setdefault(name, {})[record.id] = None
         is_rolling = (record.has_revisions or record.rollout.surge > 0) and not record.stopped
         set_member(self.rolling, record.number, is_rolling)
+        if not is_rolling:
+            self.placeless.pop(record.number, None)
         if record.timer_ms:
             self.timers[record.number] = record.timer_ms
         else:
@@ -900,6 +904,7 @@ class JobTable:
         self.released += self.pinned.put(record.number, ())
         self.needed.put(record.number, ())
         self.rolling.pop(record.number, None)
+        self.placeless.pop(record.number, None)
         self.timers.pop(record.number, None)
         self.periodic.pop(record.number, None)
         self.budgeted.pop(record.number, None)

@@ -324,7 +324,7 @@ def plan_job(target: Target, file: Path) -> int:
         progress(f"warning: {warning}")
     if response.code:
         return FAILED
-    return NOT_PLACED if response.waiting or response.truncated else OK
+    return NOT_PLACED if response.waiting or response.reason or response.truncated else OK
 
 
 def _print_plan(response: JobPlan) -> None:
@@ -352,6 +352,8 @@ def _print_plan(response: JobPlan) -> None:
         echo(f"\nthe preview reached its limit, so this is only the beginning; {response.waiting} were still pending")
     elif response.waiting:
         echo(f"\n{response.waiting} would stay pending: {response.reason}")
+    elif response.reason:
+        echo(f"\n{response.reason}")
 
 
 def format_change(change: FieldChange) -> str:

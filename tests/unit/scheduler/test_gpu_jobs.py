@@ -187,6 +187,7 @@ def check(state: FSM) -> None:
 
 
 @pytest.mark.parametrize("seed", seeds(12, in_ci=3))
+@pytest.mark.usefixtures("stops_without_a_place")
 def test_devices_are_never_overallocated_in_random_histories(seed: int) -> None:
     rng, world = Random(seed), cluster(a1=1, a2=3, a3=4)
     names = [f"j{number}" for number in range(8)]

@@ -8,7 +8,7 @@ leader may not yet have heard of a failure or a recovery, the doubt favours it.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import pairwise
 from math import inf
 from typing import Final
@@ -17,7 +17,7 @@ from chaos.simulation.fuzz.oracles import revisions
 from chaos.simulation.fuzz.oracles.copies import REPORT_S, Copy, History, Period, Service, Version, release_of
 from chaos.simulation.fuzz.report import Failure
 from chaos.simulation.fuzz.workloads.generator import qualified_name
-from chaos.simulation.fuzz.workloads.releases import File, works
+from chaos.simulation.fuzz.workloads.releases import File, fits, works
 
 FLOOR: Final = "rollout-keeps-floor"
 SCALE_DOWN: Final = "scale-down-keeps-ready"
@@ -25,7 +25,8 @@ RETURN: Final = "good-copies-return"
 CANARY: Final = "canary-waits"
 FINISH: Final = "rollout-finishes"
 STATUS: Final = "outage-in-status"
-CHECKERS: Final = (FLOOR, SCALE_DOWN, RETURN, CANARY, FINISH, STATUS)
+PLACE: Final = "stop-needs-place"
+CHECKERS: Final = (FLOOR, SCALE_DOWN, RETURN, CANARY, FINISH, STATUS, PLACE)
 
 ORDER_S: Final = 1.0
 """Without a fault, a node carries out an order to stop within this time."""
@@ -97,6 +98,13 @@ def _check_stops(history: History, service: Service) -> Iterator[Failure]:
             yield Failure(SCALE_DOWN, f"{problem} after a scale-down to {files[-1]['replicas']}")
         elif len(left) < floor:
             yield Failure(FLOOR, f"{problem}, below the floor of {floor}")
+        elif _is_for_nothing(copy, files) and (copy.file["kind"] == "system" or len(left) < files[-1]["replicas"]):
+            yield Failure(PLACE, f"{problem}, for release {release_of(files[-1])}, which fits on no node")
+
+
+def _is_for_nothing(copy: Copy, files: Sequence[File]) -> bool:
+    """Return whether each of the recent files that could have replaced a copy fits on no node."""
+    return not fits(files[-1]) and not any(fits(file) for file in files if release_of(file) != copy.release)
 
 
 def _was_given_up(history: History, service: Service, copy: Copy) -> bool:
@@ -113,7 +121,8 @@ def _was_given_up(history: History, service: Service, copy: Copy) -> bool:
         return False
     for version in service.versions_during(at_s - ORDER_S, at_s):
         if version.file["kind"] == "system":
-            if copy.node not in history.nodes_for(version.file):
+            nodes = history.nodes_for(version.file)
+            if copy.node not in nodes and (nodes or _strategy_type(version.file) == "OnDelete"):
                 return False
         elif not _is_interchangeable(version.file) and copy.ordinal >= version.file["replicas"]:
             return False

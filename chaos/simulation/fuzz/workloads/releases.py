@@ -85,10 +85,14 @@ class Mishap(Struct, frozen=True):
     for_ms: int = 0
 
 
+def fits(file: File) -> bool:
+    """Return whether the copies of a release can be placed."""
+    return bool(file["resources"]["requests"]["cpu"] != TOO_LARGE and file["nodeSelector"].get("zone") != NO_ZONE)
+
+
 def works(file: File) -> bool:
     """Return whether the copies of a release can be placed and become ready."""
-    fits = file["resources"]["requests"]["cpu"] != TOO_LARGE and file["nodeSelector"].get("zone") != NO_ZONE
-    return fits and NEVER_READY not in file["command"]
+    return fits(file) and NEVER_READY not in file["command"]
 
 
 class ReleaseLoad:

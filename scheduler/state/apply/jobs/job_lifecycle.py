@@ -487,7 +487,8 @@ def _traced_rules(job: JobRecord) -> dict[str, int]:
     """Return the rules for the job as a whole, for the trace."""
     spec, rules = job.spec, job.spec.batch
     if spec.workload.kind != "batch":
-        return ({"ordered": 1} if spec.ordered else {}) | ({"recreates": job.revision_start} if spec.recreates else {})
+        recreated = 0 if job.rollout.is_active else job.revision_start  # a rollout traces its own stops
+        return ({"ordered": 1} if spec.ordered else {}) | ({"recreates": recreated} if spec.recreates else {})
     return {
         "revision": job.revision_start,
         "backoff_limit": spec.backoff_limit,

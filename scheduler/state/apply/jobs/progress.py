@@ -118,6 +118,8 @@ def _is_recreating(store: StateStore, job: JobRecord) -> bool:
         return False
     attempts = store.attempts
     rows = attempts.chains(job.newest)
+    if job.rollout.is_active:  # the old copies that it has not stopped go on until the new ones have places
+        rows = rows[(attempts.stop_index.gather(rows) > 0) | attempts.unreported(rows)]
     return bool((attempts.awaited(rows) & (attempts.version.gather(rows) < job.revision_start)).any())
 
 

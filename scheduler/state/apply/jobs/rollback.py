@@ -13,9 +13,11 @@ from scheduler.engine import filters
 from scheduler.model.containers.task import has_local_volumes
 from scheduler.model.proportions import scaled
 from scheduler.model.provisional import AVAILABLE_REPLICAS_MAX
+from scheduler.model.rollout import Step
 from scheduler.model.types import GANG_MAX, AllocationState, ExitReason, ResolvedJob
 from scheduler.state.apply.jobs import isolation
 from scheduler.state.apply.jobs.history import all_revisions, growth, rows_of
+from scheduler.state.apply.jobs.replacements import find_places
 from scheduler.state.apply.jobs.system_jobs import selected_nodes
 from scheduler.state.apply.services import check_job_ports
 from scheduler.state.claim_quota import ClaimQuota
@@ -54,18 +56,22 @@ def _is_serving(store: StateStore, job: JobRecord, revision: Revision) -> bool:
     return is_service and bool(store.attempts.ready_since_ms(rows_of(store, job, revision)).any())
 
 
-def is_at_fault(store: StateStore, job: JobRecord, unready: Sequence[int], now_ms: int) -> bool:
-    """Return whether the current revision fails to run or to fit, given its allocations that are not ready.
+def is_at_fault(store: StateStore, job: JobRecord, step: Step, now_ms: int) -> bool:
+    """Return whether the current revision fails to run or to fit, given the allocations that its rollout waits for.
 
     Otherwise the previous revision would be in the same trouble, and a rollback would only restart the copies that run.
     """
+    unready, placeless = list(step.unready), list(step.placeless)
     if any(_fails_to_run(store, job, job.newest_row(ordinal)) for ordinal in unready):
         return True
     selected = selected_nodes(store, job.spec)
     if not selected.any():
-        return bool(unready)
+        return bool(unready or placeless)
     if job.is_system:  # it keeps other nodes only while those that it selects are closed
         unready = [ordinal for ordinal in unready if selected[job.system_slots[ordinal]]]
+        placeless = [ordinal for ordinal in placeless if selected[job.system_slots[ordinal]]]
+    if placeless and _loses_place(store, job, placeless[0]):
+        return True
     # Replicas that were added may simply be more than the cluster holds.
     waiting = [
         ordinal
@@ -117,6 +123,15 @@ def _fails_to_fit(store: StateStore, job: JobRecord, ordinal: int, now_ms: int) 
     slots = _nodes_for(store, job, ordinal)[: NODES_MAX + count]
     free = (store.holds.available_to(job, ordinal, slot, now_ms) for slot in slots)
     return not any(total >= count for total in accumulate(capacity.fit_count(job, count) for capacity in free))
+
+
+def _loses_place(store: StateStore, job: JobRecord, ordinal: int) -> bool:
+    """Like `_fails_to_fit`, for an allocation that keeps its own revision because the current one has no place."""
+    if store.namespaces.shortfalls(job.namespace, job.usage, job.desired, empty=True):
+        return False
+    records, ordinals = (store.revisions.record(job, ordinal), job), np.array([ordinal])
+    had_place, has_place = (find_places(store, record, ordinals, on_closed_nodes=True).all() for record in records)
+    return bool(had_place and not has_place)
 
 
 def _nodes_for(store: StateStore, job: JobRecord, ordinal: int) -> list[int]:

@@ -9,7 +9,7 @@ from typing import Any
 
 from structlog import get_logger
 
-from scheduler.controllers.deployment import JOBS_PER_BATCH, DeploymentController
+from scheduler.controllers.deployment import JOBS_PER_BATCH, DeploymentController, batches
 from scheduler.model.commands import RollOut, decode
 from scheduler.model.types import UpdatePolicy
 from tests.support.scheduler.scheduler_world import STOPPED, SchedulerWorld, job
@@ -55,3 +55,15 @@ def test_many_rollouts_advance_in_batches_and_none_is_skipped() -> None:
     run_virtually(main())
     assert [len(jobs) for jobs in stepped] == [JOBS_PER_BATCH, JOBS_PER_BATCH, 1]
     assert sorted(chain.from_iterable(stepped)) == [f"default/{name}" for name in names]
+
+
+def test_batches_are_smaller_while_rollouts_find_no_places() -> None:
+    world, names = SchedulerWorld("a1", cpu=100_000, pids=100_000, memory=1 << 40), [f"j{at}" for at in range(64)]
+    for name in names:
+        world.submit(job(name, update=UpdatePolicy(unavailable_max=1)))
+    world.schedule()
+    world.cordon("a1")
+    for name in names:
+        world.submit(job(name, env={"V": "new"}, update=UpdatePolicy(unavailable_max=1)))
+    store = world.state.store
+    assert len(list(batches(store, store.jobs.rolling))) > 1

@@ -474,6 +474,7 @@ def test_replacement_does_not_wait_for_another_victim(device: str, fields: dict[
 
 
 @pytest.mark.parametrize("gang", [False, True])
+@pytest.mark.usefixtures("stops_without_a_place")
 def test_replacement_grows_only_into_what_a_nomination_will_not_need(gang: bool) -> None:
     world = Cluster("a1")
     world.run(sized("web", 200, gang=gang), sized("victim", 300, priority=-1))

@@ -43,6 +43,7 @@ def assert_only_one_starts(world: Cluster) -> None:
 
 @pytest.mark.parametrize("scarce", ["capacity", "quota", "both"])
 @pytest.mark.parametrize(("one", "two"), list(product(SHAPES, SHAPES)))
+@pytest.mark.usefixtures("stops_without_a_place")
 def test_one_of_two_growing_jobs_starts(one: str, two: str, scarce: str) -> None:
     before = shaped("one", one, 450, is_updated=False), shaped("two", two, 450, is_updated=False)
     world = Cluster(*before, cpu=8000 if scarce == "quota" else 1000)
@@ -55,6 +56,7 @@ def test_one_of_two_growing_jobs_starts(one: str, two: str, scarce: str) -> None
 
 
 @pytest.mark.parametrize("shape", SHAPES)
+@pytest.mark.usefixtures("stops_without_a_place")
 def test_job_with_only_a_shared_hold_takes_part(shape: str) -> None:
     world = Cluster(shaped("two", shape, 600, is_updated=False))
     world.register("a2", cpu=300)
@@ -86,6 +88,7 @@ def test_job_whose_quota_is_held_neither_preempts_nor_keeps_a_nominated_node(is_
     assert finish(world) == (["web.0"] if is_nominated else [])
 
 
+@pytest.mark.usefixtures("stops_without_a_place")
 def test_one_starts_if_one_needs_the_others_quota_and_the_other_its_capacity() -> None:
     world = Cluster()
     world.register("a2", cpu=500)
@@ -100,6 +103,7 @@ def test_one_starts_if_one_needs_the_others_quota_and_the_other_its_capacity() -
 
 
 @pytest.mark.parametrize(("other_counts", "has_quota"), list(product([(2, 2), (2, 4), (4, 2)], [False, True])))
+@pytest.mark.usefixtures("stops_without_a_place")
 def test_gang_that_adds_members_on_two_nodes_is_not_deadlocked(other_counts: tuple[int, int], has_quota: bool) -> None:
     world = Cluster(cpu=1000)
     world.register("a2", cpu=1000)

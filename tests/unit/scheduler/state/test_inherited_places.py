@@ -111,6 +111,7 @@ def test_only_the_smaller_of_both_sizes_is_held(cpu: int, left: int) -> None:
 
 
 @pytest.mark.parametrize("rolls_back", [False, True])
+@pytest.mark.usefixtures("stops_without_a_place")
 def test_revision_that_does_not_fit_keeps_its_old_place_for_a_while(rolls_back: bool) -> None:
     world = Cluster(spec(), spec("neighbour", 300), spec("queued"))
     world.submit(spec(cpu=900))
@@ -121,6 +122,7 @@ def test_revision_that_does_not_fit_keeps_its_old_place_for_a_while(rolls_back: 
 
 
 @pytest.mark.parametrize("gang", [False, True])
+@pytest.mark.usefixtures("stops_without_a_place")
 def test_automatic_rollback_finds_its_place(gang: bool) -> None:
     world = Cluster(spec(gang=gang), spec("queued"))
     finish(world)
@@ -175,6 +177,7 @@ def test_waiting_job_does_not_shut_out_a_replacement_that_waits_for_its_victims(
     assert (live(world, "web"), live(world, "queued")) == (1, 0)
 
 
+@pytest.mark.usefixtures("stops_without_a_place")
 def test_ordered_service_does_not_wait_for_a_place_that_waits_for_it() -> None:
     world = two_nodes(spec(**ORDERED, **RECREATE), spec("queued"))
     world.cordon(world.formatted("default/web.0").node)
@@ -262,6 +265,7 @@ def test_larger_revision_leaves_the_place_of_another_that_fits(names: tuple[str,
 
 
 @pytest.mark.parametrize("node_cpu", [1000, 8000])
+@pytest.mark.usefixtures("stops_without_a_place")
 def test_larger_revisions_that_each_need_the_others_place_do_not_both_wait(node_cpu: int) -> None:
     world = Cluster(spec("one", 400), spec("two", 400), cpu=node_cpu)
     set_quota(world, 1000)
@@ -572,6 +576,7 @@ def test_service_is_retried_once_its_own_placement_admits_it_to_a_reservation() 
     assert sorted(world.settle()) == ["web.0", "web.1"]
 
 
+@pytest.mark.usefixtures("stops_without_a_place")
 def test_hold_on_quota_that_is_not_free_does_not_keep_out_the_heir_of_a_lost_attempt() -> None:
     world = two_nodes(spec(cpu=300), spec("other", 100, replicas=3, **RECREATE), quota=600)
     assert not world.submit(spec("other", 500, replicas=1, **RECREATE)).code

@@ -26,7 +26,7 @@ from tests.support.scheduler.state_queries import job_detail
 from tests.support.scheduler.state_views import whole
 
 COPIES = 3_000
-CALLS_MAX = COPIES // 2
+CALLS_MAX = 2 * COPIES // 3
 LATER_MS = 10**12
 ROLLING = UpdatePolicy(unavailable_max=COPIES // 2, surge_max=COPIES // 2, deadline_ms=1000, auto_rollback=True)
 

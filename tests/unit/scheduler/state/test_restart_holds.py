@@ -69,6 +69,7 @@ def test_allocation_that_waits_for_its_turn_in_a_recreate_update_keeps_its_capac
     assert sorted(world.settle()) == ["db.0", "db.1"]
 
 
+@pytest.mark.usefixtures("stops_without_a_place")
 def test_larger_revision_waits_for_capacity_but_does_not_take_a_neighbours() -> None:
     world = Cluster(database(), database(300, "other"), job("web", cpu_millicores=200))
     world.submit(database(900))
@@ -98,6 +99,7 @@ def test_job_that_was_nominated_for_the_stopping_attempts_capacity_does_not_get_
 
 
 @pytest.mark.parametrize("auto_rollback", [False, True])
+@pytest.mark.usefixtures("stops_without_a_place")
 def test_revision_that_cannot_run_there_keeps_the_capacity_only_for_an_automatic_rollback(auto_rollback: bool) -> None:
     world, spec = contested(), database(6000)
     world.settle(60_000)
@@ -189,6 +191,7 @@ def test_higher_priority_takes_the_capacity_last_and_the_holder_is_next() -> Non
 
 
 @pytest.mark.parametrize("change", [None, {"replicas": 0}, {"nodeSelector": {"zone": "other"}}])
+@pytest.mark.usefixtures("stops_without_a_place")
 def test_hold_ends_when_the_allocation_is_not_wanted_there(change: dict[str, Any] | None) -> None:
     world = contested()
     world.ends(DB, BAD)
@@ -200,6 +203,7 @@ def test_hold_ends_when_the_allocation_is_not_wanted_there(change: dict[str, Any
     assert world.settle() == ["web.0"]
 
 
+@pytest.mark.usefixtures("stops_without_a_place")
 def test_hold_ends_when_affinity_stays_unmet() -> None:
     world = contested()
     world.submit(database(affinity=near("podAffinity", "absent")))

@@ -67,7 +67,7 @@ def test_rollout_limits_exempt_only_the_tied_allocations_that_a_drain_stops(forg
     world.cordon("a1", "draining")
     settle(world)
     step = next(event for event in world.events if event.k == "roll" and event.has("tied"))
-    assert (step.get("replaced"), step.get("moved")) == ([0, 1, 2], [0, 2])
+    assert (step.get("replaced"), step.get("moved")) == ([0, 1, 2], [0, 1, 2])
     assert world.finding("rollout-limits").ok is True
     step.raw.update(forgery)
     assert world.finding("rollout-limits").ok is False

@@ -14,7 +14,7 @@ from chaos.simulation.fuzz.run import runner
 from chaos.simulation.fuzz.seeds import draw_releases
 from chaos.simulation.fuzz.workloads.full_cluster import with_equal_nodes
 from chaos.simulation.fuzz.workloads.generator import NEVER_READY, START_MS, Call
-from chaos.simulation.fuzz.workloads.releases import DEADLINE_S, KINDS, RELEASE, STRATEGIES, Mishap, works
+from chaos.simulation.fuzz.workloads.releases import DEADLINE_S, KINDS, NO_ZONE, RELEASE, STRATEGIES, Mishap, works
 from chaos.simulation.mutations import MUTATIONS
 from chaos.simulation.profile import draw_profile
 from scheduler.jobspec.resolve import resolve_object
@@ -69,6 +69,7 @@ PLANS = {
         submit(UPDATE_MS, 2, GOOD, **KINDS["database"][0], strategy=ONE_AT_A_TIME | {"auto_rollback": True}),
         faults=(step_on("power-agent", UPDATE_MS - 500, 22_000, ["a2"]),),
     ),
+    "stops-without-a-place": plan(FIRST, submit(UPDATE_MS, 2, GOOD, nodeSelector={"zone": NO_ZONE})),
     "outage-not-tracked": plan(submit(START_MS, 1, BROKEN), submit(UPDATE_MS, 2, BROKEN)),
 }
 

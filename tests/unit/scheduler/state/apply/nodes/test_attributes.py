@@ -331,7 +331,7 @@ def test_a_new_priority_alone_restarts_nothing() -> None:
     world.schedule()
     assert world.submit(job(priority=7)).outcome == "replaced"
     assert world.state_of("default/web.0") == "placed"
-    world.submit(job(priority=7, node_selector=(("disk", "ssd"),)))
+    world.submit(job(priority=7, node_selector=(("skerry/node", "a1"),)))
     assert world.state_of("default/web.0") == "stopping"
 
 

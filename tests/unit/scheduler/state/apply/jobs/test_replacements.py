@@ -1,0 +1,317 @@
+"""An update leaves a copy running while its replacement could not be placed."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from chaos.simulation.mutations import apply_mutations
+from scheduler.explain.placement import why_not_placed
+from scheduler.model import commands
+from scheduler.model.types import Gpus, Taint, TaintEffect
+from tests.support.scheduler.controlled_world import Cluster
+from tests.support.scheduler.inherited_places import (
+    HOUR_MS,
+    KINDS,
+    ORDERED,
+    RECREATE,
+    finish,
+    live,
+    set_quota,
+    spec,
+    stop_all,
+    stopping,
+    two_nodes,
+)
+from tests.support.scheduler.scheduler_world import BAD
+
+WEB = "default/web"
+SERVICES = [kind for kind, fields in KINDS.items() if fields.get("kind") != "batch"]
+VOLUME = {"volumes": [{"name": "v", "local": {"name": "data"}}], "volumeMounts": [{"name": "v", "mountPath": "/data"}]}
+PORT = {"ports": [{"name": "http", "containerPort": 8080, "hostPort": 8080}]}
+TAINT = Taint("dedicated", "", TaintEffect.NO_SCHEDULE)
+
+
+def affinity(kind: str, job: str, key: str = "skerry/node") -> dict[str, Any]:
+    term = {"labelSelector": {"matchLabels": {"skerry/job": job}}, "topologyKey": key}
+    return {"affinity": {kind: {"requiredDuringSchedulingIgnoredDuringExecution": [term]}}}
+
+
+def restart(world: Cluster) -> None:
+    assert world.apply(commands.RestartJob("default", "web", f"restart-{world.now_ms}", world.now_ms)).ok
+
+
+def why(world: Cluster) -> str:
+    return why_not_placed(world.state, WEB, world.now_ms)
+
+
+def cordon(world: Cluster, state: str = "cordoned") -> None:
+    world.cordon("a1", state)
+
+
+OBSTACLES: dict[str, tuple[Callable[[Cluster], object], Callable[[Cluster], object]]] = {
+    "uncordon a1": (cordon, lambda world: cordon(world, "ready")),
+    "untaint a1": (
+        lambda world: world.apply(commands.SetNodeTaints("a1", (TAINT,), (), world.now_ms)),
+        lambda world: world.apply(commands.SetNodeTaints("a1", (), ((TAINT.key, ""),), world.now_ms)),
+    ),
+    "skerry namespace set default cpu=": (lambda world: set_quota(world, 400), lambda world: set_quota(world, 2000)),
+}
+
+
+@pytest.mark.parametrize("remedy", OBSTACLES)
+@pytest.mark.parametrize("kind", [kind for kind in SERVICES if kind != "surge"])
+def test_restart_waits_until_the_replacement_has_a_place(kind: str, remedy: str) -> None:
+    world = Cluster(spec("neighbour", 300), spec(cpu=300, **KINDS[kind]))
+    finish(world)
+    count, (begin, end) = live(world, "web"), OBSTACLES[remedy]
+    begin(world)
+    restart(world)
+    assert (finish(world), live(world, "web")) == ([], count)
+    assert remedy in why(world)
+    end(world)
+    assert finish(world)
+    assert (live(world, "web"), why(world)) == (count, "")
+
+
+@pytest.mark.parametrize("strategy", [{}, RECREATE], ids=["rolling", "recreate"])
+@pytest.mark.parametrize(
+    ("change", "remedy"),
+    [
+        ({"cpu": 800}, "free 100m more cpu on a1"),
+        (PORT, "free port 8080"),
+        ({"nodeSelector": {"disk": "ssd"}}, "label a1 disk=ssd"),
+        (affinity("podAntiAffinity", "neighbour"), "conflict by anti-affinity"),
+        (affinity("podAffinity", "missing"), "skerry/job"),
+    ],
+)
+def test_update_waits_also_through_a_crash_and_a_reboot(
+    strategy: dict[str, Any], change: dict[str, Any], remedy: str
+) -> None:
+    world = Cluster(spec("neighbour", 300, **PORT), spec(**strategy))
+    finish(world)
+    world.submit(spec(release=2, **strategy, **change))
+    assert remedy in why(world)
+    world.ends("default/web.0", BAD)
+    assert finish(world) == ["web.0"]
+    world.register("a1", cpu=1000, incarnation="i2", boot="b2")
+    assert sorted(finish(world)) == ["neighbour.0", "web.0"]
+    assert remedy in why(world)
+
+
+def test_update_waits_for_a_gpu() -> None:
+    gpu = {"resources": {"requests": {"gpu": 1}}}
+    world = Cluster(spec("neighbour", **gpu), spec(), gpus=Gpus(1, "t4"))
+    world.submit(spec(**gpu))
+    assert not stopping(world)
+    world.stop("neighbour")
+    assert finish(world) == ["web.0"]
+
+
+@pytest.mark.parametrize("scarce", ["capacity", "quota"])
+def test_restart_of_a_neighbour_does_not_look_like_room(scarce: str) -> None:
+    world = Cluster(spec("neighbour", 300), spec(), cpu=1000 if scarce == "capacity" else 4000)
+    set_quota(world, 1000 if scarce == "quota" else 4000)
+    world.submit(spec(cpu=800))
+    world.submit(spec("neighbour", 300, release=2))
+    assert finish(world) == ["neighbour.0"]
+    world.ends("default/neighbour.0", BAD)
+    assert finish(world) == ["neighbour.0"]
+    assert live(world, "web") == 1
+
+
+def test_two_updates_that_each_need_the_others_place_both_keep_serving() -> None:
+    world = Cluster(spec(cpu=400), spec("other", 400))
+    world.submit(spec(cpu=700))
+    world.submit(spec("other", 800))
+    assert (finish(world), live(world, "web"), live(world, "other")) == ([], 1, 1)
+
+
+def test_only_as_many_copies_stop_as_have_places() -> None:
+    all_at_once = {"replicas": 3, "strategy": {"rollingUpdate": {"maxUnavailable": 3}}}
+    world = Cluster(spec(cpu=300, **all_at_once))
+    world.submit(spec(cpu=350, **all_at_once))
+    assert (finish(world), live(world, "web")) == (["web.0", "web.1"], 3)
+
+
+@pytest.mark.parametrize(
+    ("fields", "replaced"), [({"replicas": 2}, 1), ({"replicas": 2, "strategy": {"canary": 1}}, 1), (ORDERED, 0)]
+)
+def test_waiting_copy_holds_up_its_siblings_only_in_an_ordered_job(fields: dict[str, Any], replaced: int) -> None:
+    world = two_nodes(spec(**fields))
+    world.cordon(world.formatted("default/web.1" if fields is ORDERED else "default/web.0").node)
+    restart(world)
+    assert (len(finish(world)), live(world, "web")) == (replaced, 2)
+
+
+@pytest.mark.parametrize("strategy", [{}, RECREATE], ids=["rolling", "recreate"])
+@pytest.mark.parametrize(
+    "fields", [VOLUME, {"replicas": 2, **affinity("podAntiAffinity", "web")}], ids=["tied", "apart"]
+)
+def test_copy_on_a_cordoned_node_waits_if_the_free_node_is_of_no_use(
+    fields: dict[str, Any], strategy: dict[str, Any]
+) -> None:
+    world = two_nodes(spec(cpu=100, **fields, **strategy))
+    count = live(world, "web")
+    world.cordon(world.formatted("default/web.0").node)
+    restart(world)
+    finish(world)
+    assert live(world, "web") == count
+    assert "uncordon" in why(world)
+
+
+@pytest.mark.parametrize("kind", ["podAntiAffinity", "podAffinity"])
+def test_copy_is_not_in_the_way_of_its_own_replacement(kind: str) -> None:
+    world = Cluster(labels={"zone": "z1"})
+    world.submit(spec(**affinity(kind, "web", "zone")))
+    finish(world)
+    world.register("a2", cpu=1000, labels={"zone": "z1" if kind == "podAntiAffinity" else "z2"})
+    cordon(world)
+    restart(world)
+    assert finish(world) == ["web.0"]
+
+
+def test_replacement_may_count_on_victims() -> None:
+    world = Cluster(spec("neighbour", 300, priority=-1), spec())
+    world.submit(spec(cpu=800))
+    assert finish(world) == ["web.0"]
+
+
+def test_recreate_counts_all_its_old_places_together() -> None:
+    world = Cluster(spec(cpu=500, replicas=2, **RECREATE))
+    world.submit(spec(cpu=600, replicas=2, **RECREATE))
+    assert not stopping(world)
+    world.register("a2", cpu=600)
+    world.settle()
+    assert len(stopping(world)) == 2
+    stop_all(world)
+    assert sorted(world.settle()) == ["web.0", "web.1"]
+    assert world.finding("start-order").ok is True
+    next(event for event in world.events if event.k == "place" and event.get("do") == "release").raw["do"] = "forged"
+    assert world.finding("start-order").ok is False
+
+
+def test_old_copy_returns_beside_its_siblings_while_a_recreate_waits() -> None:
+    world = Cluster(spec(cpu=500, replicas=2, **RECREATE))
+    for cpu in (600, 500):
+        world.submit(spec(cpu=cpu, replicas=2, **RECREATE))
+        world.ends("default/web.0", BAD)
+        finish(world)
+        assert live(world, "web") == 2
+    assert world.finding("start-order").ok is not False
+
+
+def test_going_back_after_a_waiting_recreate_stops_nothing() -> None:
+    world = Cluster(spec(**RECREATE))
+    cordon(world)
+    world.submit(spec(release=2, **RECREATE))
+    world.submit(spec(**RECREATE))
+    assert (finish(world), live(world, "web"), why(world)) == ([], 1, "")
+
+
+def test_recreated_system_job_that_selects_no_node_keeps_its_copies() -> None:
+    world = two_nodes(spec(kind="system", **RECREATE))
+    world.submit(spec(kind="system", nodeSelector={"rol": "edge"}, **RECREATE))
+    assert (finish(world), live(world, "web")) == ([], 2)
+    world.submit(spec(release=2, kind="system", nodeSelector={"skerry/node": "a2"}, **RECREATE))
+    assert (len(finish(world)), live(world, "web")) == (1, 1)
+
+
+@pytest.mark.parametrize(("cpu", "rolls_back"), [(800, True), (600, False)])
+def test_waiting_rollout_stalls_and_is_rolled_back_only_if_its_revision_is_at_fault(cpu: int, rolls_back: bool) -> None:
+    rolls = {"strategy": {"auto_rollback": True}}
+    world = Cluster(spec("neighbour", 300), spec(**rolls))
+    finish(world)
+    cordon(world)
+    world.submit(spec(cpu=cpu, release=2, **rolls))
+    assert world.settle(HOUR_MS) + finish(world) == []
+    assert world.state.rollout(WEB, world.now_ms).phase == ("done" if rolls_back else "stalled")
+
+
+def test_copy_does_not_leave_a_cordoned_node_if_that_would_exceed_its_skew() -> None:
+    spread = {"labelSelector": {"matchLabels": {"skerry/job": "web"}}, "topologyKey": "skerry/node", "maxSkew": 1}
+    world = two_nodes(spec(cpu=100, replicas=2, topologySpreadConstraints=[spread]))
+    cordon(world)
+    restart(world)
+    assert (len(finish(world)), live(world, "web")) == (1, 2)
+
+
+def test_anti_affinity_sees_the_labels_that_the_same_update_adds() -> None:
+    apart = {"labelSelector": {"matchLabels": {"app": "web"}}, "topologyKey": "skerry/node"}
+    rules = {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [apart]}}
+    world = Cluster(spec(cpu=100, replicas=2))
+    world.submit(spec(cpu=100, replicas=2, labels={"app": "web"}, affinity=rules))
+    assert not stopping(world)
+
+
+@pytest.mark.parametrize(("members", "running"), [(3, 3), (4, 1)])
+def test_recreated_gang_needs_places_for_its_added_members(members: int, running: int) -> None:
+    world = Cluster(spec(cpu=300, gang=True, **RECREATE))
+    world.submit(spec(cpu=300, release=2, replicas=members, gang=True, **RECREATE))
+    finish(world)
+    assert live(world, "web") == running
+
+
+def test_smaller_request_gets_a_job_back_under_a_lowered_quota() -> None:
+    world = Cluster(spec())
+    set_quota(world, 400)
+    world.submit(spec(cpu=400))
+    assert finish(world) == ["web.0"]
+
+
+def test_recreate_that_adds_anti_affinity_needs_a_node_for_each_copy() -> None:
+    world = Cluster(spec(cpu=100, replicas=2, **RECREATE))
+    world.submit(spec(cpu=100, replicas=2, **affinity("podAntiAffinity", "web"), **RECREATE))
+    assert not stopping(world)
+
+
+def test_copies_that_stop_in_one_step_shrink_under_a_lowered_quota_together() -> None:
+    all_at_once = {"replicas": 3, "strategy": {"rollingUpdate": {"maxUnavailable": 3}}}
+    world = two_nodes(spec(cpu=500, **all_at_once))
+    set_quota(world, 1000)
+    world.submit(spec(cpu=200, **all_at_once))
+    assert len(finish(world)) == 3
+
+
+def scale(world: Cluster, replicas: int) -> None:
+    assert world.apply(commands.ScaleJob("default", "web", replicas, f"scale-{world.now_ms}", world.now_ms)).ok
+
+
+def running_releases(world: Cluster) -> set[str]:
+    assigned = (one for node in world.state.store.nodes.slot_of for one in world.state.desired_for(node)[0])
+    return {one.workload.task.command[-1] for one in assigned}
+
+
+def test_waiting_recreate_gives_every_allocation_the_revision_that_runs() -> None:
+    world = two_nodes(spec(cpu=300, replicas=3, **RECREATE))
+    with apply_mutations(["stops-without-a-place"]):
+        world.submit(spec(cpu=600, release=2, replicas=3, **RECREATE))  # it never becomes stable
+    finish(world)
+    world.submit(spec(cpu=300, release=3, replicas=4, nodeSelector={"disk": "ssd"}, **RECREATE))
+    scale(world, 5)
+    world.ends("default/web.0", BAD)
+    finish(world)
+    assert (live(world, "web"), running_releases(world)) == (2, {"2"})
+
+
+def test_trial_keeps_its_surge_copy_while_the_replica_has_no_place() -> None:
+    world = two_nodes(spec(replicas=3))
+    cordon(world)
+    world.submit(spec(release=2, replicas=3))
+    scale(world, 1)
+    finish(world)
+    assert finish(world) == []
+
+
+def test_revision_without_places_is_rolled_back_although_its_budget_is_spent() -> None:
+    rolls = {"strategy": {"auto_rollback": True}}
+    world = two_nodes(spec(cpu=500, replicas=4, **rolls))
+    world.submit(spec(cpu=800, replicas=3, **rolls))
+    finish(world)
+    scale(world, 4)
+    for _ in range(3):
+        world.settle(HOUR_MS)
+        finish(world)
+    assert any(revision.rolled_back_from for revision in world.state.history(WEB) or ())
