@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from math import inf
 from typing import Any
 
 from scheduler.controllers.leader import Controller
-from scheduler.state.apply.jobs.deployment import candidates, rollout_due
+from scheduler.state.apply.jobs.deployment import SilentMs, candidates, never_silent, rollout_due
 from scheduler.state.apply.jobs.progress import timers_due
 from scheduler.state.store import StateStore
 
@@ -47,12 +47,12 @@ class DeploymentController(Controller):
     """Propose the next rollout step of each job when it is due.
 
     Args:
-        absent: Returns the nodes without a session.
+        silent_ms: Returns how long ago a node was last heard from, or None if that is not known.
     """
 
-    def __init__(self, *, absent: Callable[[], Sequence[str]] = tuple, **shared: Any) -> None:
+    def __init__(self, *, silent_ms: SilentMs = never_silent, **shared: Any) -> None:
         super().__init__(**shared)
-        self._absent = absent
+        self._silent_ms = silent_ms
 
     def applied(self, index: int) -> None:
         """Wake the loop if a rollout or drain is in progress, or a job has a timer."""
@@ -68,7 +68,7 @@ class DeploymentController(Controller):
                 continue
             jobs, soonest_ms = candidates(self._state.store), inf
             for batch in batches(self._state.store, jobs):
-                command, due_ms = rollout_due(self._state.store, self._wall_ms(), batch, self._absent())
+                command, due_ms = rollout_due(self._state.store, self._wall_ms(), batch, self._silent_ms)
                 if command is not None:
                     await self._propose(command, "a rollout step was not committed")
                 soonest_ms = min(soonest_ms, inf if due_ms is None else due_ms)

@@ -164,6 +164,12 @@ class NodeLeaseManager(LeaseManager):
                 waited_us=(self._now_ns() - received_ns) // 1000,
             )
 
+    def silent_ms(self, node: str) -> int | None:
+        """Return how long ago a node last renewed its lease with this leader, or None if it has not."""
+        if self._table is None or self._table.lease_end_ns(node) is None:
+            return None
+        return (self._now_ns() - self._table.last_seen_ns(node)) // MS_NS
+
     def _active_table(self) -> LeaseTable:
         if self._table is None or self._term != self._current_term():
             raise self._not_leader()

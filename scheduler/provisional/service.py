@@ -512,7 +512,8 @@ class ProvisionalService:
         if planned.placements:
             return Plan(planned.placements, replica, "provisional", now_ms, planned.ring_epoch)
         rolling = [number for number in store.jobs.rolling if number in store.jobs.available]
-        return rollout_due(store, now_ms, rolling, absent)[0]
+        # A fork grants no leases, so a session is all that shows that a node is still heard from.
+        return rollout_due(store, now_ms, rolling, lambda node: None if node in absent else 0)[0]
 
 
 def _merging_error() -> NoQuorum:

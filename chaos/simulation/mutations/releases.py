@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 import numpy as np
 from msgspec.structs import replace
 
 from chaos.simulation.mutations.registry import mutation
 from scheduler.engine.rules.selectors import Mask
 from scheduler.model.rollout import Fleet, Step
-from scheduler.state.apply.jobs.deployment import _fleet
+from scheduler.state.apply.jobs.deployment import SilentMs, _fleet
 from scheduler.state.pages import Int64s
 from scheduler.state.revisions import AllocationRevisions
 from scheduler.state.store import StateStore
@@ -53,11 +51,11 @@ def newest_revision(self: AllocationRevisions, job: JobRecord, ordinal: int) -> 
 
 @mutation(
     "silence-counts-as-ready",
-    replaces="scheduler.state.apply.jobs.deployment:_has_unconfirmed_copy",
+    replaces="scheduler.state.apply.jobs.deployment:_is_unconfirmed",
     checker="good-copies-return",
     lesson="a copy that keeps crashing seems to stay up if its node is cut off between a start and the next exit",
 )
-def trust_silent_nodes(store: StateStore, job: JobRecord, absent: Sequence[str]) -> bool:
+def trust_silent_nodes(store: StateStore, job: JobRecord, now_ms: int, silent_ms: SilentMs) -> bool:
     """Let ``minReadySeconds`` pass on a node that cannot report."""
     return False
 

@@ -95,7 +95,7 @@ class Scheduling:
                 is_blind=blindness.has_unrecorded_time,
                 **shared,
             ),
-            DeploymentController(absent=self.worker.absent, is_blind=blindness.is_outage, **shared),
+            DeploymentController(silent_ms=leases.nodes.silent_ms, is_blind=blindness.is_outage, **shared),
             PeriodicController(**shared),
             EvictionController(**shared),
             ReservationController(

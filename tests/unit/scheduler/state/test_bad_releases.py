@@ -787,14 +787,14 @@ def test_good_copy_of_an_ordered_service_does_not_wait_for_a_broken_one(event: C
     assert cluster.serving() == {"1": 2}
 
 
-def test_rollout_waits_while_the_node_of_a_new_copy_is_silent() -> None:
+@pytest.mark.parametrize(("silence_ms", "waits"), [(None, True), (4_000, True), (500, False)])
+def test_rollout_waits_while_the_node_of_a_new_copy_is_silent(silence_ms: int | None, waits: bool) -> None:
     cluster = Cluster(strategy=SURGE, minReadySeconds=5)
     cluster.submit(cluster.file("2"))
     cluster.settle(seconds=2)
-    node, later_ms = job_detail(cluster.state, WEB).allocations[-1].node, cluster.now_ms + 6_000
-    command, due_ms = rollout_due(cluster.state.store, later_ms, absent=[node])
-    assert (command, due_ms is None) == (None, False)
-    assert rollout_due(cluster.state.store, later_ms)[0] is not None
+    command, due_ms = rollout_due(cluster.state.store, cluster.now_ms + 6_000, silent_ms=lambda node: silence_ms)
+    assert (command is None) == waits
+    assert command is not None or due_ms is not None
 
 
 def test_time_on_a_node_that_is_then_lost_does_not_count_towards_a_rollback() -> None:

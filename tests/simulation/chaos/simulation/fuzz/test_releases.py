@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
-import msgspec
 import pytest
 
 from chaos.simulation.fuzz.faults import step_on
@@ -42,6 +39,7 @@ def submit(at_ms, release, command, **fields):
         "strategy": ONE_AT_A_TIME,
         **fields,
     }
+    file = {name: value for name, value in file.items() if value is not None}
     return Call(at_ms, "submit", file["name"], f"submit.{at_ms}", "n1", job=file)
 
 
@@ -57,12 +55,17 @@ def plan(*load, faults=(), mishaps=()):
 FIRST, BAD_UPDATE = submit(START_MS, 1, GOOD), submit(UPDATE_MS, 2, BROKEN)
 REBOOTS = tuple(step_on("power-agent", UPDATE_MS + 2_000, 500, [node]) for node in PROFILE.agent_names)
 CANARY = ONE_AT_A_TIME | {"canary": 1}
-SILENT_NODE = Path(__file__).parents[3] / "seeds" / "crashing-copy-on-a-silent-node.json"
+EXITS_LATE = ["/bin/sim-run", "1500", "1", "lean", "quiet", NEVER_READY]
+UNPROBED = {"replicas": 2, "readinessProbe": None, "minReadySeconds": 3, "on_disconnect": "replace"}
 PLANS = {
     "rollout-exceeds-budget": plan(FIRST, BAD_UPDATE),
     "shrinks-from-highest-index": plan(FIRST, BAD_UPDATE, scale(1)),
     "replacement-gets-newest-revision": plan(FIRST, BAD_UPDATE, faults=REBOOTS),
-    "silence-counts-as-ready": msgspec.json.decode(SILENT_NODE.read_bytes(), type=Plan),
+    "silence-counts-as-ready": plan(
+        submit(START_MS, 1, GOOD, **UNPROBED),
+        submit(UPDATE_MS, 2, EXITS_LATE, **UNPROBED),
+        faults=(step_on("isolate", UPDATE_MS + 1_400, 6_000, ["a1"]),),
+    ),
     "added-replicas-skip-canary": plan(FIRST, submit(UPDATE_MS, 2, GOOD, strategy=CANARY), scale(5)),
     "any-stall-rolls-back": plan(
         submit(START_MS, 1, GOOD, **KINDS["database"][0]),
