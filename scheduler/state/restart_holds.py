@@ -359,8 +359,12 @@ class RestartHolds(Struct, frozen=True):
         if not jobs or self.nodes.entries[slot].lost_index:
             return []
         free, capacities, shared = FreeCapacity(self.nodes, self.attempts, slot), self.nodes.capacities, []
-        free.take(self.holds.claim_of(hold.inherited) for hold in others)
         for job in sorted(jobs, key=lambda job: -job.spec.priority):
+            # Lower priorities give way. If they cut the hold down, a third job could take the difference.
+            free.take(
+                self.holds.claim_of(hold.inherited) for hold in others if hold.job.spec.priority >= job.spec.priority
+            )
+            others = [hold for hold in others if hold.job.spec.priority < job.spec.priority]
             with WorkingOn(job.id):
                 if self._may_share(job, slot):
                     left = dict(

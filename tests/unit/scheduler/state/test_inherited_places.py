@@ -584,3 +584,15 @@ def test_hold_on_quota_that_is_not_free_does_not_keep_out_the_heir_of_a_lost_att
     set_quota(world, 300)
     world.lose(world.formatted("default/web.0").node)
     assert finish(world) == ["web.0"]
+
+
+def test_hold_of_a_lower_priority_does_not_let_a_third_job_into_a_shared_hold(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = Cluster(spec("low", 300, priority=-1), spec(priority=5, preemptionPolicy="Never"))
+    world.ends("default/low.0", BAD)
+    monkeypatch.setattr(restart_holds, "UNTIED_MAX", 0)
+    monkeypatch.setattr(restart_holds.RestartHolds, "_namespace_has_room", lambda *_, **__: True)
+    world.ends("default/web.0", BAD)
+    world.submit(spec("third", 150, replicas=3))
+    for ordinal in range(2):
+        assert not world.plan(world.at(f"default/third.{ordinal}", "a1")).refused
+    assert world.plan(world.at("default/third.2", "a1")).refused
