@@ -11,6 +11,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from math import inf
 from typing import Any, Final, Protocol
 
+from chaos.simulation.fuzz.oracles.placement import may_wait_for_places
 from chaos.simulation.fuzz.workloads.generator import (
     EXCLUSIVE_LABELS,
     NEVER_READY,
@@ -289,7 +290,7 @@ def check_rollouts_end(state: FSM) -> str:
             for row in rows
         )
         waits = record.spec.update.canary or len(record.pending) or record.status.awaited or is_down
-        if not waits and not _has_failed_attempt(state, record):
+        if not (waits or _has_failed_attempt(state, record) or may_wait_for_places(store, record)):
             return f"the rollout of {record.id} has not ended"
     return ""
 
@@ -419,7 +420,7 @@ def attempts_on(state: FSM, node: str) -> dict[AttemptKey, AllocationState]:
 def check_job_specs(state: FSM, processes: Mapping[str, Mapping[AttemptKey, Workload]], files: JobFiles) -> str:
     """Check that every job has the replica count, command and environment of its last acknowledged job file.
 
-    Jobs with a custom rollout strategy, pending allocations or failed attempts may still run an older revision. An
+    Jobs with a custom rollout strategy, failed attempts or a lack of room may still run an older revision. An
     autoscaled job has its own replica count. `oracles.revisions` checks the processes of jobs with combined features.
 
     Args:
@@ -467,7 +468,8 @@ def _is_surplus(allocation: str, record: JobRecord | None, file: Mapping[str, An
 
 def _may_run_older_revision(state: FSM, record: JobRecord, file: Mapping[str, Any]) -> bool:
     has_combined_features = file.get("labels") == LABELS
-    return "strategy" in file or has_combined_features or len(record.pending) > 0 or _has_failed_attempt(state, record)
+    is_waiting = len(record.pending) > 0 or may_wait_for_places(state.store, record)
+    return "strategy" in file or has_combined_features or is_waiting or _has_failed_attempt(state, record)
 
 
 def check_periodic_runs(state: FSM, files: JobFiles, now_ms: int) -> str:

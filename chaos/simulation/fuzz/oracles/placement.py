@@ -10,6 +10,7 @@ from chaos.simulation.fuzz.oracles.holds import HoldModel
 from chaos.simulation.fuzz.oracles.node_fit import has_room, suits
 from scheduler.fsm import FSM
 from scheduler.model.containers.task import has_local_volumes
+from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import NONE
 from scheduler.state.tables.jobs import JobRecord
 from scheduler.state.tables.volumes import claims_of
@@ -114,3 +115,31 @@ def _can_surely_preempt(job: JobRecord, other: JobRecord) -> bool:
     """The oracle expects no preemption by a gang, and none of a job with a disruption budget."""
     outranks = job.spec.priority > other.spec.priority and job.spec.preemption != "Never"
     return outranks and not job.spec.gang and not other.spec.available_min
+
+
+def may_wait_for_places(store: StateStore, job: JobRecord) -> bool:
+    """Return whether the rollout has an old copy whose replacement does not certainly fit.
+
+    The oracle counts on no preemption, searches for no packing, and models no rule between workloads.
+    """
+    rows = [
+        row for row in job.replica_rows.tolist() if row != NONE and store.attempts.version[row] < job.revision_start
+    ]
+    if not (job.rollout.is_active and rows):
+        return False
+    if store.jobs.depends_on_workloads(job) or job.spec.rules.node_terms is not None:
+        return True
+    return not all(_replacement_fits(store, job, row) for row in rows)
+
+
+def _replacement_fits(store: StateStore, job: JobRecord, row: int) -> bool:
+    freed = {name: -amount for name, amount in store.attempts.usage(row).items()} if store.is_live(row) else {}
+    if store.namespaces.shortfalls(job.namespace, job.usage, held=freed):
+        return False
+    may_move = job.spec.update.is_rolling and not job.is_pinned
+    for slot in store.nodes.slot_of.values() if may_move else (store.attempts.node[row],):
+        node, others = store.nodes.entries[slot], [other for other in store.nodes.rows[slot] if other != row]
+        is_open = node.is_schedulable and suits(job, node, permanently=True) and slot not in store.holds.on
+        if is_open and has_room(store, job, slot, others):
+            return True
+    return False
