@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from chaos.simulation.fuzz.oracles.placement import may_wait_for_places
 from chaos.simulation.mutations import apply_mutations
 from scheduler.explain.placement import why_not_placed
 from scheduler.model import commands
@@ -71,7 +72,10 @@ def test_restart_waits_until_the_replacement_has_a_place(kind: str, remedy: str)
     restart(world)
     assert (finish(world), live(world, "web")) == ([], count)
     assert remedy in why(world)
+    record = world.state.store.jobs.by_id[WEB]
+    assert may_wait_for_places(world.state.store, record)
     end(world)
+    assert not may_wait_for_places(world.state.store, record), "the oracle must not excuse a rollout that could go on"
     assert finish(world)
     assert (live(world, "web"), why(world)) == (count, "")
 
@@ -203,10 +207,11 @@ def test_old_copy_returns_beside_its_siblings_while_a_recreate_waits() -> None:
     assert world.finding("start-order").ok is not False
 
 
-def test_going_back_after_a_waiting_recreate_stops_nothing() -> None:
+@pytest.mark.parametrize("state", ["cordoned", "ready"])
+def test_going_back_after_a_waiting_recreate_stops_nothing(state: str) -> None:
     world = Cluster(spec(**RECREATE))
-    cordon(world)
-    world.submit(spec(release=2, **RECREATE))
+    cordon(world, state)
+    world.submit(spec(nodeSelector={"disk": "ssd"}, **RECREATE))
     world.submit(spec(**RECREATE))
     assert (finish(world), live(world, "web"), why(world)) == ([], 1, "")
 
