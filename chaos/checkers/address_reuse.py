@@ -87,6 +87,8 @@ def reused_address_withdrawn(trace: Trace) -> Finding:
         replicas[process].follow(event)
         if event.k == "run" and event.get("do") == "began" and event.text("address"):
             owners[event.text("address")] = event
+            for replica in replicas.values():  # after a reboot, the same attempt may begin again with another address
+                replica.running.pop(attempt_of(event), None)
         elif event.k == "catalog" and not trace.incarnations[process].gap:
             verdict.checked += 1
             _update_addresses(listed[process], event)
