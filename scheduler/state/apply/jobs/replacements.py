@@ -51,7 +51,7 @@ def fit_together(store: StateStore, job: JobRecord, ordinals: Int64s) -> bool:
 def _may_recreate(store: StateStore, job: JobRecord, ordinals: Int64s) -> bool:
     """Return whether no fewer copies would return after a `Recreate` than could run without it."""
     if job.spec.gang:  # none starts unless all do, so added members need places too, beside the others if they can
-        return bool(find_places(store, job, np.resize(ordinals, job.desired)).all())
+        return bool(find_places(store, job, np.resize(ordinals, job.desired), at_once=True).all())
     placed = int(find_places(store, job, ordinals).sum())
     return placed == len(ordinals) or placed >= max(1, _count_able_to_run(store, job, ordinals))
 
@@ -85,7 +85,12 @@ def find_places(
         on_closed_nodes: Whether lost and cordoned nodes count.
     """
     attempts, stored = store.attempts, job.stored
-    rows = np.concatenate([_under_way(store, job, ordinals), stored.newest[ordinals]])
+    rows = stored.newest[ordinals]
+    # Most replacements inherit all that they need. The rest of the job, which may be large, then does not matter.
+    inherits = not at_once and _Places(store, job, rows, on_closed_nodes=on_closed_nodes).are_inherited()
+    if inherits and _within_quota(store, job, rows, leaving=rows[:0]).all():
+        return np.ones(len(rows), dtype=bool)
+    rows = np.concatenate([_under_way(store, job, ordinals), rows])
 
     # Of the job's own attempts, those that are on their way out count as free. With `Recreate`, all are.
     own = stored.newest[stored.newest != NONE]
@@ -143,21 +148,19 @@ class _Places:
         is_registered = np.isin(np.arange(len(view)), list(store.nodes.slot_of.values())) if on_closed_nodes else False
         self._open = view.ready | is_registered
 
+    def are_inherited(self) -> bool:
+        """Return whether each replacement can stay, and needs nothing beyond the place of its old copy."""
+        nothing = self._rows[:0]
+        growth = self._growth(nothing)
+        fits = (growth <= self._free(nothing)[:, self._slots].clip(max=0)) | (self._need == 0)
+        return bool(fits.all() and self._may_stay(nothing).all())
+
     def find(self, leaving: Int64s) -> Mask:
         """Return which replacements fit, if the attempts in `leaving` count as free."""
-        slots, need, free = self._slots, self._need, self._free(leaving)
-        growth = need - self._amounts(self._rows) * _keep_places(self._store, self._rows, leaving)
-
-        # A copy on a lost node serves nobody, and must not hold up the rollout if it will fit when the node returns.
-        is_open = self._open[slots] | (self._store.attempts.lost_index.gather(self._rows) > 0)
-        may_stay = is_open & (self._suitable & self._passing_rules(self._rows, leaving, moves=False))[slots]
-        stays = may_stay & _fit_in_order(growth, slots, free, need)
-        if stays.all() and (growth <= 0).all():
-            return stays
-
+        slots, need, free, growth = self._slots, self._need, self._free(leaving), self._growth(leaving)
         # Beyond its own place, a replacement gets only what the holds leave.
         free = np.maximum(free - self._held, np.minimum(free, 0))
-        stays = may_stay & _fit_in_order(growth, slots, free, need)
+        stays = self._may_stay(leaving) & _fit_in_order(growth, slots, free, need)
         meta, workloads = filters.node_metadata(self._view), self._store.jobs.workloads
         is_exclusive = bool(constraints.exclusive_domains(meta, self._request, workloads))
         if is_exclusive:  # anti-affinity allows one copy on each node at most
@@ -176,6 +179,17 @@ class _Places:
             count = min(count, 1)  # each move changes the skew for the next
         fits: Mask = stays | ((~stays).cumsum() <= count)
         return fits
+
+    def _growth(self, leaving: Int64s) -> Int64s:
+        return self._need - self._amounts(self._rows) * _keep_places(self._store, self._rows, leaving)
+
+    def _may_stay(self, leaving: Int64s) -> Mask:
+        """Return which replacements their own nodes admit, apart from capacity."""
+        # A copy on a lost node serves nobody, and must not hold up the rollout if it will fit when the node returns.
+        is_open = self._open[self._slots] | (self._store.attempts.lost_index.gather(self._rows) > 0)
+        admits = self._suitable & self._passing_rules(self._rows, leaving, moves=False)
+        may_stay: Mask = is_open & admits[self._slots]
+        return may_stay
 
     @cached_property
     def _restarts(self) -> list[RestartHold]:
