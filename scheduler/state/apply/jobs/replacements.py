@@ -96,13 +96,13 @@ def find_places(
     own = stored.newest[stored.newest != NONE]
     own = own[attempts.are_live(own)]
     if job.spec.update.is_rolling:
-        staying = np.setdiff1d(stored.ordinals, ordinals) if at_once else stored.ordinals
+        staying = stored.ordinals[~np.isin(stored.ordinals, ordinals)] if at_once else stored.ordinals
         own = own[(attempts.stop_index.gather(own) > 0) | ~np.isin(attempts.ordinal.gather(own), staying)]
 
     places = _Places(store, job, rows, on_closed_nodes=on_closed_nodes)
     has_place = places.find(leaving=own)
     if not has_place.all():  # only then is it worth reading every attempt in the cluster
-        has_place = places.find(leaving=np.union1d(own, _leaving(store, job)))
+        has_place = places.find(leaving=np.concatenate([own, _leaving(store, job)]))
     has_place[has_place] = _within_quota(store, job, rows[has_place], leaving=own)
     return has_place[len(rows) - len(ordinals) :]
 
@@ -118,7 +118,7 @@ def _under_way(store: StateStore, job: JobRecord, ordinals: Int64s) -> Int64s:
 
 
 def _leaving(store: StateStore, job: JobRecord) -> Int64s:
-    """Return the rows of batch work and of possible victims. Other stopping attempts may return to their places."""
+    """Return the rows of other jobs' batch work and victims. Other stopping attempts may return to their places."""
     attempts = store.attempts
     rows = attempts.used_rows()
     rows = rows[attempts.are_live(rows)]
@@ -127,8 +127,8 @@ def _leaving(store: StateStore, job: JobRecord) -> Int64s:
     batch = [number for number in numbers if store.jobs.by_number[number].spec.workload.kind == "batch"]
     leaves = np.isin(owners, batch)
     if job.spec.preemption != "Never":
-        leaves |= (attempts.priority.gather(rows) < job.spec.priority) & (owners != job.number)
-    leaving: Int64s = rows[leaves]
+        leaves |= attempts.priority.gather(rows) < job.spec.priority
+    leaving: Int64s = rows[leaves & (owners != job.number)]
     return leaving
 
 
