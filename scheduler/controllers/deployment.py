@@ -22,8 +22,8 @@ ALLOCATIONS_PER_BATCH = 20_000
 """A batch also ends with the job that takes it to this many allocations."""
 ALLOCATIONS_PER_REVISION = 500
 """Checking whether a job could be rolled back to one revision costs as much as this many allocations."""
-ATTEMPTS_PER_ALLOCATION = 30
-"""A rollout that finds no places reads all attempts of the cluster. This many cost as much as one allocation."""
+ALLOCATIONS_PER_SEARCH = 2_000
+"""Looking for the place of one replacement costs as much as this many allocations."""
 
 
 def batches(store: StateStore, numbers: Iterable[int]) -> Iterator[list[int]]:
@@ -34,8 +34,7 @@ def batches(store: StateStore, numbers: Iterable[int]) -> Iterator[list[int]]:
         if job := store.jobs.by_number.get(number):
             targets = store.jobs.revisions.get(number, ()) if job.spec.update.auto_rollback else ()
             allocations += job.wanted + ALLOCATIONS_PER_REVISION * len(targets)
-            if number in store.jobs.placeless:
-                allocations += ALLOCATIONS_PER_REVISION + store.attempts.table.rows // ATTEMPTS_PER_ALLOCATION
+            allocations += ALLOCATIONS_PER_SEARCH * len(job.rollout.queued)
         if len(batch) >= JOBS_PER_BATCH or allocations >= ALLOCATIONS_PER_BATCH:
             yield batch
             batch, allocations = [], 0

@@ -10,9 +10,9 @@ from scheduler.controllers.leader import RETRY_S, Controller
 from scheduler.engine import place
 from scheduler.model.commands import AbortMigration, AdvanceMoves
 from scheduler.state import ClusterState, views
+from scheduler.state.apply.placement.checks import ignoring_attempts
 from scheduler.state.apply.placement.migrations import can_abort, nodes_unable_to_restore
 from scheduler.state.apply.placement.moves import next_step
-from scheduler.state.apply.placement.plan_apply import ignoring_attempts
 
 IDLE_S = 30.0
 POLL_S = 0.5

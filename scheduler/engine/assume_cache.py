@@ -258,6 +258,17 @@ class AssumeCache:
                 self._update_node(slot, self._used[slot], ready=capacities.ready[slot])
         return True
 
+    def reread(self, capacities: NodeCapacities, slots: Sequence[int]) -> None:
+        """Catch up with a temporary change of these nodes. It is not one of the `gains`, and so wakes no job."""
+        gains = self.gains
+        self._gpus_left = None
+        self._hardware_log.extend(slots)
+        for slot in slots:
+            assumed, used = self._assumed_amounts.get(slot), capacities.allocated[slot]
+            used = used if assumed is None else list(map(add, assumed, used))
+            self._update_node(slot, used, ready=self.view.ready.item(slot))
+        self.gains = gains
+
     def _update_node(self, slot: int, used: list[int], *, ready: bool) -> None:
         """Set a node's usage, which includes its assumptions, and recompute everything that follows from it."""
         used_before, free_before, total = self._used[slot], self._free_of[slot], self._sizes[slot]
@@ -299,24 +310,6 @@ class AssumeCache:
         for resource, amount in need:  # noqa: SIM110  hot path: a generator would dominate the cost
             if total[resource] - used[resource] < amount:
                 return False
-        return True
-
-    def is_within_capacity(self, slot: int) -> bool:
-        """Return whether all allocations on a node, including assumed ones, fit its capacity."""
-        enough = all(used <= total for used, total in zip(self._used[slot], self._sizes[slot], strict=True))
-        return enough and self._has_gpus(slot)
-
-    def _has_gpus(self, slot: int) -> bool:
-        """Return whether the GPUs of all assumptions on a node are free."""
-        if slot in self.view.numa:
-            return True  # as with exclusive CPUs, that depends on their order, so the caller must ask the holds
-        left = None
-        for assumption in self._on_gpus.values():
-            if assumption.slot == slot and self._gpus is not None:
-                left = self._gpus[slot] if left is None else left
-                if not gpus.fits_node(left, assumption.request.gpu_thousandths):
-                    return False
-                left = gpus.left_after(left, assumption.request.gpu_thousandths)
         return True
 
     def _track(self, assumption: Assumption, sign: int) -> None:

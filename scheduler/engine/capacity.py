@@ -69,7 +69,7 @@ class NodeCapacities:
         self.resizes = 0
         """Counts changes of `allocatable` and `largest`."""
         self.allocated: list[list[int]] = []
-        """The allocated amounts of each node."""
+        """The amounts of each node that attempts and placeholders take."""
         self.generations: list[int] = []
         """The generation of each node's registration."""
         self.ready: list[bool] = []

@@ -54,7 +54,7 @@ from scheduler.model.units import format_cpu, format_memory
 from scheduler.planner import gang
 from scheduler.state import views
 from scheduler.state.apply.jobs.dependencies import describe_awaited
-from scheduler.state.apply.jobs.deployment import placeless_allocations
+from scheduler.state.apply.jobs.deployment import without_places
 from scheduler.state.cluster_state import ClusterState
 from scheduler.state.tables.allocations import NONE
 from scheduler.state.tables.jobs import JobRecord
@@ -132,8 +132,19 @@ def reason_only(state: ClusterState, record: JobRecord, why: str) -> Explanation
 
 def _explain(state: ClusterState, record: JobRecord, now_ms: int, absent: Sequence[str]) -> Explanation:
     ordinal = _ordinal_to_explain(record)
-    row = -1 if ordinal is None else record.newest_row(ordinal)
     record = state.store.revisions.record(record, ordinal or 0)
+    placeholders = state.store.placeholders
+    own = record.pending.ordinals() if record.spec.gang else [ordinal or 0]
+    with placeholders.lent(record, own, [*placeholders.shared(record), *placeholders.lower(record)]):
+        explanation = _explain_allocation(state, record, ordinal, now_ms, absent)
+    whys = explanation.reason, describe_waiting_replacements(state, record.stored, now_ms)
+    return replace(explanation, reason="; ".join(filter(None, whys)) + feature_notes(state.store, record))
+
+
+def _explain_allocation(
+    state: ClusterState, record: JobRecord, ordinal: int | None, now_ms: int, absent: Sequence[str]
+) -> Explanation:
+    row = -1 if ordinal is None else record.newest_row(ordinal)
     request = request_for(record, state.store.nodes.capacities.resources, ordinal or 0)
     if claims := claims_of(record.spec.workload, ordinal or 0):
         # a live attempt would conflict with itself, so it is only pinned
@@ -189,9 +200,7 @@ def _build_explanation(
         allocation=None if ordinal is None else record.allocation(ordinal),
         priority=record.spec.priority,
         placed=not len(record.pending) and not record.stopped,
-        reason=reason(state, record, row, node_counts, nearest, now_ms, blocking_budgets, gang_capacity)
-        + "".join(f"; {why}" for why in [describe_placeless(state, job)] if why)
-        + feature_notes(state.store, record),
+        reason=reason(state, record, row, node_counts, nearest, now_ms, blocking_budgets, gang_capacity),
         counts=asdict(allocation_counts) | node_counts,
         nodes=_nodes(state, view, request, verdicts),
         nearest=nearest,
@@ -252,15 +261,15 @@ def why_not_placed(state: ClusterState, job: str, now_ms: int, absent: Sequence[
     if record is None:
         return ""
     if not (len(record.pending) or is_held_back(record) or describe_unknown(state, record)):
-        return describe_placeless(state, record)
+        return describe_waiting_replacements(state, record, now_ms)
     explanation = explain(state, job, now_ms, absent)
     return "" if explanation is None else explanation.reason
 
 
-def describe_placeless(state: ClusterState, job: JobRecord) -> str:
+def describe_waiting_replacements(state: ClusterState, job: JobRecord, now_ms: int) -> str:
     """Name the allocations that a rollout cannot replace, and what the first one's node lacks. "" if there are none."""
     with state.store.jobs.guard(job, "explaining"):
-        ordinals = [] if job.quarantine else placeless_allocations(state.store, job)
+        ordinals = [] if job.quarantine else without_places(state.store, job, now_ms)
         if not ordinals:
             return ""
         names = ", ".join(map(job.allocation, ordinals[:ALLOCATIONS_NAMED]))
@@ -371,7 +380,7 @@ def _without_holds(state: ClusterState, view: ClusterView, job: JobRecord, ordin
     ports = {port: dict(view.ports.get(port, {})) for port in job.ports}
     claimed = system_claims_against(state.store, job, ordinal, now_ms)
     for slot in dict.fromkeys([*state.store.holds.on, *claimed]):
-        free = state.store.holds.available_to(job, ordinal, slot, now_ms)
+        free = state.store.precedence.available_to(job, ordinal, slot, now_ms)
         free.take(claimed.get(slot, ()))
         used[:, slot] = free.used
         if devices is not None:

@@ -32,16 +32,19 @@ from scheduler.model.types import (
 )
 from scheduler.model.units import format_duration, format_time
 from scheduler.planner.preemption import passing_without
-from scheduler.planner.restart_holds import closed_by_rule
-from scheduler.state import lost_quota, views
+from scheduler.state import views
 from scheduler.state.apply.jobs import progress
 from scheduler.state.apply.nodes.attributes import describe_evictions
-from scheduler.state.apply.placement import plan_apply, system_claims
+from scheduler.state.apply.placement import checks
 from scheduler.state.apply.placement.reservation import is_delayed
-from scheduler.state.claims import Claim
+from scheduler.state.capacity import system_claims
+from scheduler.state.capacity.free import Claim, FreeCapacity
+from scheduler.state.capacity.holds import HoldKind, Reservation
+from scheduler.state.capacity.placeholders import SHARED, Placeholder
+from scheduler.state.capacity.precedence import Waiter
+from scheduler.state.capacity.replacements import nodes_with_room
 from scheduler.state.cluster_state import ClusterState
 from scheduler.state.estimates import NEVER
-from scheduler.state.holds import HoldKind, Reservation, respected_by
 from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import NONE, UNKNOWN_CODE
 from scheduler.state.tables.jobs import JobRecord
@@ -122,7 +125,7 @@ def reason(
     reserved = _reservation_note(state, job, now_ms) + _cooldown_note(store, job, now_ms)
     reserved += _booking_note(store, job, now_ms)
     reserved += _nomination_note(store, job, now_ms) + _system_job_note(store, job, now_ms)
-    others = f"{_priority_note(state, job)}{reserved}{_held_for_restart(state, job)}{eviction_note}"
+    others = f"{_priority_note(state, job)}{reserved}{_placeholder_note(state, job)}{eviction_note}"
     waiting = f"{job.pending.ready_count() or len(job.pending)} of {wanted} allocations wait{others}"
     if leaving := _preemption_note(state, job):
         elsewhere = "" if job.is_pinned else "; it takes any other node that becomes free first"
@@ -199,8 +202,6 @@ def _fit_note(
         return f"; the job keeps failing on {names}, so it waits for capacity on another node"
     if 0 < members_if_empty < job.pending.ready_count():
         return f", all or none; even if nothing else ran, the nodes would have room for {members_if_empty} at once"
-    if fitting and (repelled := _repelled_by_holder(store, job)):
-        return repelled
     if fitting and job.spec.gang:
         room = f", all or none; {fitting} of {nodes['nodes']} nodes have room for one"
         if members_now < job.pending.ready_count():
@@ -221,27 +222,25 @@ def blocking_quota(state: ClusterState, job: JobRecord) -> BlockingQuota | None:
     count = job.pending.ready_count() if job.spec.gang else min(1, job.pending.ready_count())
     if not count or not state.store.namespaces.has_quota(job.namespace):
         return None
-    ordinal = next(state.store.revisions.among(job, job.pending.ready()), NONE)
-    held = Counter(state.store.restart_holds.quota_held_against(job, ordinal))
-    for nominee in _nominees_with_quota(state.store, job, ordinal).values():
-        held.update(nominee.usage)
-    balance = lost_quota.credit(job, state.store.attempts, lost_quota.heirs(job, state.store.attempts)[:count], held)
+    held = Counter[str]()
+    for nominee in _nominees_with_quota(state.store, job).values():
+        held.update(nominee)
+    ready = islice(state.store.revisions.among(job, job.pending.ready()), count)
+    balance = state.store.placeholders.quota_balance(job, ready, held)
     return over_quota(state.store.namespaces, job.namespace, job.usage, count, balance)
 
 
-def _nominees_with_quota(store: StateStore, job: JobRecord, ordinal: int) -> dict[str, JobRecord]:
-    """Return the jobs of the nominated allocations whose quota planners keep from an allocation, by allocation."""
-    nominations = store.holds.nominations()
-    if not nominations or any(holder is job for holder, _ in nominations):
+def _nominees_with_quota(store: StateStore, job: JobRecord) -> dict[str, Counter[str]]:
+    """Return the quota that planners keep from a job for nominated allocations, by allocation."""
+    nominations = store.precedence.nominations()
+    if any(holder is job for holder, _ in nominations):
         return {}
-    nominees = {
-        holder.allocation(hold.ordinal): holder
+    return {
+        holder.allocation(hold.ordinal): Counter(holder.usage)
+        - Counter(store.placeholders.own_quota(holder, hold.ordinal))
         for holder, hold in nominations
-        if holder.namespace == job.namespace and holder.spec.priority >= job.spec.priority
+        if holder.namespace == job.namespace and store.precedence.binds(Waiter(hold.kind, holder), job, 0)
     }
-    for restart in store.restart_holds.holding_quota_against(job, ordinal):  # these are counted already
-        nominees.pop(restart.holder, None)
-    return nominees
 
 
 def _schedule_note(state: ClusterState, job: JobRecord) -> str:
@@ -278,7 +277,7 @@ def _describe_reservation(state: ClusterState, reservation: Reservation, job: Jo
     since = f" from {format_time(start_ms)}" if start_ms > now_ms else ""
     if holder is job:
         return f"; {shown} reserved for it{since}"
-    if state.store.holds.may_backfill(job, reservation, now_ms):
+    if not state.store.precedence.binds(Waiter.of(reservation), job, now_ms):
         return ""
     if not any(_is_kept_off(state.store, job, hold.slot, now_ms) for hold in reservation.holds):
         return ""
@@ -290,24 +289,25 @@ def _is_kept_off(store: StateStore, job: JobRecord, slot: int, now_ms: int, clai
     if job.is_system and job.ordinal_on.get(slot, NONE) not in job.pending:
         return False
     ordinal = job.ordinal_on.get(slot, next(job.pending.ready(), NONE))
-    free = store.holds.available_to(job, ordinal, slot, now_ms)
+    free = store.precedence.available_to(job, ordinal, slot, now_ms)
     free.take(claims)
     lacks_room = free.check(job, len(job.pending) if job.spec.gang else 1) is not None
-    return lacks_room and store.restart_holds.could_run(job, slot, waits=True)
+    return lacks_room and store.retention.suits(job, slot)
 
 
 def _nomination_note(store: StateStore, job: JobRecord, now_ms: int) -> str:
     """Describe the first nomination of another job that keeps this one from free capacity."""
-    for holder, hold in store.holds.nominations():
-        goes_first = holder is not job and holder.spec.priority >= job.spec.priority
-        if goes_first and store.restart_holds.could_run(job, hold.slot) and _is_kept_off(store, job, hold.slot, now_ms):
+    for holder, hold in store.precedence.nominations():
+        goes_first = holder is not job and store.precedence.binds(Waiter(hold.kind, holder), job, now_ms)
+        has_room = goes_first and FreeCapacity(store.nodes, store.attempts, hold.slot).check(job) is None
+        if has_room and _is_kept_off(store, job, hold.slot, now_ms):
             return f"; capacity on {store.nodes.names[hold.slot]} is being freed for {holder.allocation(hold.ordinal)}"
     return ""
 
 
 def system_claims_against(store: StateStore, job: JobRecord, ordinal: int, now_ms: int) -> dict[int, list[Claim]]:
     """Return what an allocation must leave to waiting system jobs, by slot, on nodes where it would otherwise fit."""
-    preceding = [other for other in system_claims.claimants(store) if system_claims.precedes(other, job)]
+    preceding = [other for other in system_claims.claimants(store) if system_claims.binds(store, other, job)]
     if not preceding:
         return {}
     view = views.cluster_view(store, ())
@@ -315,12 +315,10 @@ def system_claims_against(store: StateStore, job: JobRecord, ordinal: int, now_m
     awaited = np.unique([slot for other in preceding for slot in system_claims.awaited_slots(other)])
     slots, by_slot = awaited[verdicts[awaited] == FITS].tolist(), dict[int, list[Claim]]()
     for slot in slots[:CLAIMED_NODES_MAX]:
-        if not system_claims.is_exempt(store, job, ordinal, slot):
-            claims = system_claims.without_spare(store, slot, plan_apply.system_claims_on(store, slot, now_ms))
-            by_slot[slot] = list(system_claims.respected_by(store, job, slot, claims, now_ms).values())
+        by_slot[slot] = list(checks.system_claims_against(store, job, ordinal, slot, now_ms).values())
     # If every evaluated node is claimed, calling the others free would promise a placement that is unlikely to come.
     if all(by_slot.values()):
-        whole = {other: store.holds.claim_of(other) for other in preceding}
+        whole = {other: store.precedence.claim_of(other) for other in preceding}
         for slot in slots[CLAIMED_NODES_MAX:]:
             by_slot[slot] = [whole[other] for other in preceding if other.ordinal_on.get(slot, NONE) in other.pending]
     return by_slot
@@ -337,16 +335,16 @@ def _system_job_note(store: StateStore, job: JobRecord, now_ms: int) -> str:
 
 def _booking_note(store: StateStore, job: JobRecord, now_ms: int) -> str:
     """Describe the job's own booking, and the first booking of another job that keeps it from free capacity."""
-    holds, estimates, names, note = store.holds, store.estimates, store.nodes.names, ""
+    holds, precedence, estimates, names, note = store.holds, store.precedence, store.estimates, store.nodes.names, ""
     if holds.has_bookings(job):
         own = holds.booked(job.number)
         shown = _format_nodes(list(dict.fromkeys(names[hold.slot] for hold in own)))
         note = f"; {shown} booked for it from {format_time(own[0].start_ms)}"
-    outranks, need = holds.outranking(job), estimates.need(job)
+    outranks, need = precedence.outranking(job), estimates.need(job)
     others = [
         (hold.start_ms, holder.id, names[slot])
         for slot in holds.slots((HoldKind.BOOKING,))
-        if all(map(le, need, estimates.free(slot))) and holds.booked_against(job, slot, now_ms, outranks)
+        if all(map(le, need, estimates.free(slot))) and precedence.booked_against(job, slot, now_ms, outranks)
         for holder, hold in holds.bookings_on(slot, now_ms + (job.spec.estimate_ms or NEVER), outranks)
     ]
     if others:
@@ -370,43 +368,40 @@ def feature_notes(store: StateStore, job: JobRecord) -> str:
     return "".join(f"; {note}" for note in notes if note)
 
 
-def _held_for_restart(state: ClusterState, job: JobRecord) -> str:
-    """Describe the quota or capacity that the job could use if it were not held for another allocation."""
-    store, restarts, ordinal = state.store, state.store.restart_holds, next(iter(job.pending.ready()), NONE)
-    count = job.pending.ready_count() if job.spec.gang else 1
-    if store.namespaces.shortfalls(job.namespace, job.usage, count):
-        return ""
-    if blocking_quota(state, job):
-        holders = [hold.holder for hold in restarts.holding_quota_against(job, ordinal)]
-        holders += _nominees_with_quota(store, job, ordinal)
-        return f"; quota is held for {holders[0]}"
-    for slot in store.holds.slots((HoldKind.RESTART,)):
-        if restarts.could_run(job, slot) and (holds := respected_by(job, ordinal, restarts.on(slot))):
-            return f"; capacity on {store.nodes.names[slot]} is held for {holds[0].holder}"
-    return ""
-
-
-def _repelled_by_holder(store: StateStore, job: JobRecord) -> str:
-    """Describe the rule that would keep a restarting job from its place, if this job went there first."""
-    if not (job.is_pinned or store.jobs.depends_on_workloads(job)):
-        return ""
+def _placeholder_note(state: ClusterState, job: JobRecord) -> str:
+    """Describe the quota or place that the job could use if it were not held for another allocation."""
+    store, placeholders = state.store, state.store.placeholders
     ordinal = next(store.revisions.among(job, job.pending.ready()), NONE)
-    is_holder = any(hold.is_for(job, ordinal) for hold in store.restart_holds.of(job.stored))
-    for holder, _ in store.holds.restarting():
-        if holder.spec.priority < job.spec.priority:
-            continue
-        holds = store.restart_holds.of(holder)
-        respected = [hold for hold in holds if not (hold.is_for(job, ordinal) or hold.is_shared_within(job))]
-        for rule, slots in closed_by_rule(store, job, respected, is_holder=is_holder).items():
-            if slots:
-                return f"; {rule} keeps it away from the places that are held for {holder.id}"
-    return ""
+
+    def is_in_the_way(one: Placeholder) -> bool:
+        is_own = one.job == job.number and (job.spec.gang or one.ordinal in (ordinal, SHARED))
+        return one.is_charged and one.priority >= job.spec.priority and not is_own
+
+    in_the_way = {
+        slot: sorted(filter(is_in_the_way, found.values()), key=lambda one: one.key)
+        for slot, found in placeholders.on.items()
+    }
+    on_quota = [one for one in in_the_way.pop(NONE, ()) if store.jobs.by_number[one.job].namespace == job.namespace]
+    if blocking_quota(state, job):
+        held = {name: -amount for name, amount in placeholders.held_quota(job.namespace).items()}
+        holders = [*map(placeholders.holder, on_quota), *_nominees_with_quota(store, job)]
+        is_held = holders and not store.namespaces.shortfalls(job.namespace, job.usage, held=held)
+        return f"; quota is held for {holders[0]}" if is_held else ""
+    found = [one for slot in sorted(in_the_way) for one in in_the_way[slot]][:CLAIMED_NODES_MAX]
+    if not found or ordinal == NONE:
+        return ""
+    usable = nodes_with_room(store, job, ordinal)
+    with placeholders.lent(job, (), map(placeholders.charge_of, found)):
+        gained = [slot for slot in nodes_with_room(store, job, ordinal) if slot not in usable]
+    # Through anti-affinity and spread, a placeholder also matters beyond its node.
+    first = next((one for one in found if one.slot in gained), found[0])
+    return f"; capacity on {store.nodes.names[first.slot]} is held for {placeholders.holder(first)}" if gained else ""
 
 
 def _preemption_note(state: ClusterState, job: JobRecord) -> str:
     """Describe the preemptions or migrations that are freeing capacity for this job."""
     store, names = state.store, state.store.nodes.names
-    nominations = [hold for holder, hold in store.holds.nominations() if holder is job]
+    nominations = [hold for holder, hold in store.precedence.nominations() if holder is job]
     if not nominations:
         return ""
     batch = store.moves.vacating(names[nominations[0].slot])

@@ -48,8 +48,8 @@ class Fleet(Struct, frozen=True, eq=False):
     """The first version of the allocation's revision."""
     unstarted: int = 0
     """How many new allocations of an ordered service wait for earlier ones. They say nothing about their revision."""
-    placeless: NDArray[np.bool_] | None = None
-    """The allocation is old, and could not be placed with the newest revision. It is `held` too."""
+    waits: NDArray[np.bool_] | None = None
+    """The allocation is old, and no place was found for its replacement. It is `held` too."""
 
 
 class Step(Struct, frozen=True):
@@ -77,8 +77,8 @@ class Step(Struct, frozen=True):
     """The first few allocations, surge allocations included, that have the newest revision and are not ready."""
     has_ready_new: bool = False
     """An allocation of the newest revision is ready."""
-    placeless: tuple[int, ...] = ()
-    """The first few of `Fleet.placeless`."""
+    queued: tuple[int, ...] = ()
+    """The allocations that the step would replace if their replacements had places. The caller sets this."""
 
 
 UNREADY_MAX: Final = 16
@@ -124,7 +124,7 @@ def next_step(
         phase, deadline_ms = Phase.ROLLING if draining else Phase.DONE, None
     elif update.canary and not promoted and updated < count and _count((ready & ~old)[:count]) >= update.canary:
         phase, deadline_ms = Phase.CANARY, None
-    elif ready.all() and (fleet.placeless is None or _count(old & ~fleet.placeless)):
+    elif ready.all() and (fleet.waits is None or _count(old & ~fleet.waits)):
         # Only an allocation that becomes ready moves the deadline. None is left to do so, so the deadline restarts.
         phase, deadline_ms, resumes = Phase.ROLLING, None, True
     else:
@@ -138,8 +138,6 @@ def next_step(
     unready = tuple((~fleet.old & ~ready).nonzero()[0][:UNREADY_MAX].tolist())
     has_ready_new = _count(ready & ~fleet.old) > 0
     status = Step((), (), phase, updated, ready_count, due_ms, unready=unready, has_ready_new=has_ready_new)
-    if fleet.placeless is not None:
-        status = replace(status, placeless=tuple(fleet.placeless.nonzero()[0][:UNREADY_MAX].tolist()))
     if updated == count and not draining and not fleet.surge:  # the common case: waiting for replacements
         return status
 
@@ -241,8 +239,8 @@ def _worst_first(fleet: Fleet, ready: NDArray[np.bool_], *, picks_canaries: bool
     rank = ready.astype(np.int64)
     if fleet.held is not None:  # so that a held allocation is not chosen as the canary
         rank[fleet.held & ~ready] = 2
-    if fleet.placeless is not None:
-        rank[fleet.placeless] = 2
+    if fleet.waits is not None:
+        rank[fleet.waits] = 2
     revisions = 0 if fleet.revisions is None else fleet.revisions
     latest_first = np.where((rank == 0) | picks_canaries, -revisions, 0)
     return np.lexsort((latest_first, rank))  # it is stable, and its last key comes first

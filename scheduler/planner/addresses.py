@@ -28,7 +28,7 @@ class FreeAddresses:
         # Thousands of placements are in flight during an overload, and almost none is on a node that is nearly full.
         addresses = REPLICAS_MAX if nodes.subnets.network is None else nodes.subnets.network.addresses_per_node
         for slot, count in tracker.on_node.items():
-            if len(nodes.rows[slot]) + count >= addresses:
+            if nodes.addresses_taken(slot) + count >= addresses:
                 self.note_placed(slot)
 
     def is_exhausted(self, job: JobRecord, slot: int) -> bool:

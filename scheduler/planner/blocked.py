@@ -32,7 +32,7 @@ _RETRY_BATCH: Final = 8
 
 def job_key(job: JobRecord) -> Hashable:
     """Return a key that changes when the job is updated, or when a backoff ends, which no stamp shows."""
-    return job.number, job.version, job.revision_start, job.pending.backing_off()
+    return job.number, job.version, job.revision_start, job.replaces, job.pending.backing_off()
 
 
 class _Blocked:

@@ -7,14 +7,13 @@ not computed while only one namespace has pending jobs.
 from __future__ import annotations
 
 import heapq
-from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
 from scheduler.engine.rules.resources import Amounts
 from scheduler.engine.usage import UNIT, Usage, count_within_limits, dominant_share
 from scheduler.planner.inflight import InFlightTracker
-from scheduler.state import lost_quota
+from scheduler.state.capacity import places
 from scheduler.state.store import StateStore
 from scheduler.state.tables.jobs import JobRecord
 
@@ -33,8 +32,7 @@ class NamespaceShares:
 
     def __init__(self, store: StateStore, tracker: InFlightTracker, total: Amounts) -> None:
         self._namespaces = store.namespaces
-        self._attempts = store.attempts
-        self._revisions = store.revisions
+        self._placeholders = store.placeholders
         self._tracker = tracker
         self._total = total
         self._limited = len(store.namespaces.named) > 0
@@ -47,45 +45,35 @@ class NamespaceShares:
             self._in_flight = Usage()
             for job, ordinals in self._tracker.by_record().items():
                 self._in_flight.add(job.namespace, job.usage, len(ordinals))
-                if self._namespaces.has_quota(job.namespace):
-                    self._in_flight.add(job.namespace, lost_quota.credit(job, self._attempts, ordinals))
+                self._take_off_own(self._in_flight, job, ordinals)
         return self._namespaces.usage.combined(namespace, self._in_flight)
 
-    def charge(self, job: JobRecord, count: int) -> None:
+    def _take_off_own(self, usage: Usage, job: JobRecord, ordinals: Iterable[int]) -> None:
+        """Subtract the quota that the state already charges for planned allocations."""
+        for ordinal in ordinals if self._namespaces.has_quota(job.namespace) else ():
+            usage.add(job.namespace, places.common(self._placeholders.own_quota(job, ordinal), job.usage), -1)
+
+    def charge(self, job: JobRecord, ordinals: Collection[int]) -> None:
         """Count newly planned allocations of a job."""
         if self._in_flight is not None:
-            self._in_flight.add(job.namespace, job.usage, count)
+            self._in_flight.add(job.namespace, job.usage, len(ordinals))
+            self._take_off_own(self._in_flight, job, ordinals)
 
-    def quota_left(self, job: JobRecord, held: Amounts | None = None) -> int | None:
-        """Return how many more allocations of the job its quota allows besides `held`, or None if no quota applies."""
+    def quota_left(self, job: JobRecord, held: Amounts | None = None, ordinals: Iterable[int] = ()) -> int | None:
+        """Return how many more allocations of the job its quota allows, or None if no quota applies.
+
+        `held` counts as used. What the `ordinals` may take of the charged quota counts as free.
+        """
         if not self._limited:
             return None
 
         def used(namespace: str) -> Amounts:
-            return Counter(self._usage_of(namespace)) + Counter(held) if held else self._usage_of(namespace)
+            return places.plus(self._usage_of(namespace), self._placeholders.quota_balance(job, ordinals, held))
 
         return self._namespaces.quota_left(job.namespace, job.usage, used)
 
-    def affordable_heirs(self, job: JobRecord, held: Amounts, limit: int) -> dict[int, None]:
-        """Return up to `limit` allocations that the quota allows with what they inherit from lost attempts.
-
-        For a gang, return all ready members or none.
-        """
-        in_flight = self._tracker.of(job.id)
-        lost = self._revisions.among(job, lost_quota.heirs(job, self._attempts))
-        heirs = [ordinal for ordinal in lost if ordinal not in in_flight]
-        if job.spec.gang:
-            left = self.quota_left(job, lost_quota.credit(job, self._attempts, heirs, held)) or 0
-            return dict.fromkeys(job.pending.ready()) if left >= job.pending.ready_count() else {}
-        affordable: dict[int, None] = {}
-        for ordinal in heirs[:limit]:
-            balance = lost_quota.credit(job, self._attempts, (ordinal,), held)
-            if (self.quota_left(job, balance) or 0) > len(affordable):
-                affordable[ordinal], held = None, balance
-        return affordable
-
     def recount(self) -> None:
-        """Read the planned allocations again, because `charge` does not know what they inherit."""
+        """Read the planned allocations again."""
         self._in_flight = None
 
     def charge_nominated(self, job: JobRecord, ordinals: Sequence[int]) -> bool:
@@ -93,11 +81,11 @@ class NamespaceShares:
 
         Only committed usage and earlier calls count here, because the in-flight usage already includes all nominations.
         """
-        held = lost_quota.credit(job, self._attempts, ordinals, self._nominated.of(job.namespace))
+        held = self._placeholders.quota_balance(job, ordinals, self._nominated.of(job.namespace))
         if self._namespaces.shortfalls(job.namespace, job.usage, len(ordinals), held=held):
             return False
-        for ordinal in ordinals:
-            self._nominated.add(job.namespace, lost_quota.credit(job, self._attempts, (ordinal,), job.usage))
+        self._nominated.add(job.namespace, job.usage, len(ordinals))
+        self._take_off_own(self._nominated, job, ordinals)
         return True
 
     def share(self, namespace: str) -> int:

@@ -5,10 +5,13 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 
+from msgspec.structs import replace
+
 from scheduler.engine.assume_cache import Assumption
 from scheduler.model.commands import Placement
 from scheduler.model.types import PRIORITY_MAX
 from scheduler.planner.new_job import STAND_IN
+from scheduler.state.capacity.places import COPY, NOTHING, Place
 from scheduler.state.cluster_state import ClusterState
 from scheduler.state.tables.jobs import JobRecord
 
@@ -24,6 +27,8 @@ class InFlightPlacement(Assumption, frozen=True):
     ordinal: int
     version: int
     """The job's version when the placement was assumed."""
+    inherited: Place = NOTHING
+    """What the assumption leaves out, because the state charges it to the allocation already."""
 
     def is_valid(self) -> bool:
         """Return whether the job is unchanged and the allocation is still pending."""
@@ -63,9 +68,9 @@ class InFlightTracker:
             self.changes += 1
         self._by_key[key] = entry
         self.on_node[entry.slot] = self.on_node.get(entry.slot, 0) + 1
-        ordinals = self._ordinals.get(entry.job)
+        ordinals = self._ordinals.get(entry.record.id)
         if ordinals is None:
-            ordinals = self._ordinals[entry.job] = {}
+            ordinals = self._ordinals[entry.record.id] = {}
         ordinals[entry.ordinal] = ordinals.get(entry.ordinal, 0) + 1
 
     def get(self, key: AttemptKey) -> InFlightPlacement | None:
@@ -80,12 +85,12 @@ class InFlightTracker:
         self.on_node[entry.slot] -= 1
         if not self.on_node[entry.slot]:
             del self.on_node[entry.slot]
-        ordinals = self._ordinals[entry.job]
+        ordinals = self._ordinals[entry.record.id]
         ordinals[entry.ordinal] -= 1
         if not ordinals[entry.ordinal]:
             del ordinals[entry.ordinal]
         if not ordinals:
-            del self._ordinals[entry.job]
+            del self._ordinals[entry.record.id]
         return entry
 
     @contextmanager
@@ -136,11 +141,30 @@ class InFlightTracker:
         for key, entry in self._by_key.items():
             placement = in_flight.get(key)
             is_in_flight = placement is not None and placement.node == names[entry.slot]
-            job = jobs[entry.job]
-            record = job and revisions.record(job, entry.ordinal)
-            if not is_in_flight or record is not entry.record or not entry.is_valid():
+            job = jobs[entry.record.id]
+            record = job and revisions.planned(job, entry.ordinal)
+            is_valid = record is entry.record and entry.is_valid()
+            if not (is_in_flight and is_valid and (not entry.inherited or entry.inherited == self._inherited(entry))):
                 ended.append(key)
         return [self.remove(key) for key in ended]
+
+    def _inherited(self, entry: InFlightPlacement) -> Place:
+        return self._state.store.placeholders.inherited_on(entry.record, entry.ordinal, entry.slot)
+
+    def beyond_own(self, entry: InFlightPlacement) -> InFlightPlacement:
+        """Return an assumption for only that part of a placement which the state does not charge to it already."""
+        inherited = self._inherited(entry)
+        if not inherited:
+            return entry
+        claim = self._state.store.precedence.claim_beyond_own(entry.record, entry.ordinal, entry.slot)
+        request = replace(
+            entry.request,
+            need=claim.amounts,
+            gpu_thousandths=claim.gpu_thousandths,
+            exclusive_cpus=claim.exclusive_cpus,
+        )
+        # An assumption without a job does not count for anti-affinity and spread.
+        return replace(entry, job="" if COPY in inherited else entry.job, request=request, inherited=inherited)
 
     def untracked(
         self, in_flight: Mapping[AttemptKey, Placement]
@@ -152,7 +176,7 @@ class InFlightTracker:
                 if key not in self._by_key:
                     name, _, ordinal = placement.allocation.rpartition(".")
                     job = self.job(name)
-                    if job is not None and int(ordinal) in job.pending:
-                        record = self._state.store.revisions.record(job, int(ordinal))
+                    record = job and self._state.store.revisions.planned(job, int(ordinal))
+                    if record is not None and int(ordinal) in record.pending:
                         found.append((key, placement, record, int(ordinal)))
         return found

@@ -15,7 +15,6 @@ from scheduler.engine.constraints import has_workload_preferences
 from scheduler.engine.profiles import BUILT_IN, profile_name
 from scheduler.model.types import NO_CRON, ResolvedJob, job_id
 from scheduler.state.apply.jobs.isolation import narrowed
-from scheduler.state.holds import HoldKind
 from scheduler.state.store import StateStore
 from scheduler.state.tables.jobs import JobRecord, initial_progress
 
@@ -25,8 +24,6 @@ WORKLOAD_RULES_MAX: Final = 4
 """The most pod affinity terms and spread constraints, for the same reason."""
 DECISIONS_MAX: Final = 8 * ALLOCATIONS_MAX
 """The budget of its cycle. On a large cluster, a decision that involves such rules counts as several."""
-EVALUATED_NODES_MAX: Final = 8
-"""With restart holds on more nodes than this, evaluating them costs more than planning the job."""
 STAND_IN: Final = 0
 """The job number of every stand-in. Stored jobs are numbered from 1."""
 
@@ -46,20 +43,6 @@ def stand_in(store: StateStore, spec: ResolvedJob) -> JobRecord | None:
     )
     job.pending.add_ready(range(job.admitted))
     return None if job.is_pinned else job
-
-
-def nodes_to_avoid(store: StateStore, job: JobRecord) -> list[int]:
-    """Return the nodes that a new job skips, so that the planner need not evaluate their restart holds.
-
-    One failing job with holds on many nodes would otherwise slow down every submission. Allocations that fit nowhere
-    else go through the queue. No node is skipped if the holds are few, or cover more than half of the cluster.
-    """
-    slots = store.holds.slots((HoldKind.RESTART,))
-    if not EVALUATED_NODES_MAX < len(slots) <= len(store.nodes.slot_of) // 2:
-        return []
-    # Through anti-affinity and the quota, a hold matters beyond its node.
-    is_unrelated = not store.jobs.depends_on_workloads(job) and store.restart_holds.is_quota_ample(job, job.replicas)
-    return slots if is_unrelated else []
 
 
 def _is_plain(spec: ResolvedJob) -> bool:

@@ -16,10 +16,11 @@ The code uses these terms:
     job        in a cycle, the record of one revision, which gets a turn of its own (`scheduler.state.revisions`)
     ready      of a pending allocation: not in backoff
     in flight  of a placement: planned, but not yet applied
-    hold       capacity that the state sets aside for a pending allocation (`scheduler.state.holds` lists the kinds)
+    hold       capacity that a pending allocation waits for (`scheduler.state.capacity` lists the kinds)
     nominated  of an allocation: it has a hold on a node, and waits for the victims of its preemption to exit
     assume     subtract a placement or a hold from the cached free capacity, so that the next decision sees it
-    lift       take an assumption back for a while, to lend held capacity to a job that may use it
+    lift       take an assumption back for a while, for a job that its hold does not bind
+    lend       release a placeholder for a while, for a job that may take it. The state counts it as used
     withheld   of an assumption: it takes capacity, but nothing will run there yet, so it satisfies no pod affinity
 
 A cycle:
@@ -27,7 +28,7 @@ A cycle:
 1. Syncs the cache with the state, and assumes the nominations and the placements that are still in flight.
 2. Finds the nominated allocations whose victims have exited.
 3. Goes through the priorities, highest first. A hold does not bind higher priorities, so it counts only once the cycle
-   reaches its own (`scheduler.state.holds`). The allocations of step 2 are placed then. Other nominated allocations get
+   reaches its own (`Precedence.binds`). The allocations of step 2 are placed then. Other nominated allocations get
    the first look at nodes that have become free, and system jobs get the first turn (`system_claims`).
 4. Within a priority, lets namespaces take turns by their shares (`drf`), and their jobs in rotation. For each
    allocation, it picks a node, or else victims (`preemption`), and assumes the result. If there are neither, the job is
@@ -36,10 +37,9 @@ A cycle:
 
 Step 4 starts in `_schedule_job`, and has four variants. Read `_place_allocations` first: it is the ordinary one.
 `_place_gang` places all members or none. `_place_pinned` is for allocations that are bound to a node, for example by a
-local volume. `_place_holders` is for allocations whose capacity is held while they restart.
+local volume. `_place_successors` is for allocations that inherit a place or quota.
 
-The update of a large job has too many restart holds to read in every cycle. Its replacements get cycles of their own,
-which consist of step 1 and `schedule_replacements` (`large_updates`).
+A replacement that waits while its old copy runs is only nominated. Its rollout then finds the place, and reserves it.
 
 Preemption takes two plans. The first names the victims, and apply stops them and nominates the allocation. A later
 cycle proposes the actual placement.
@@ -56,9 +56,9 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping, Sequence
-from functools import cached_property
-from itertools import chain
-from operator import add
+from contextlib import AbstractContextManager, contextmanager
+from functools import cached_property, partial
+from itertools import islice
 from typing import Final
 
 import numpy as np
@@ -68,8 +68,7 @@ from msgspec.structs import replace
 from scheduler.engine import filters
 from scheduler.engine.assume_cache import Assumption
 from scheduler.engine.constraints import has_workload_rules
-from scheduler.engine.inputs import PlacementRequest
-from scheduler.engine.profiles import BUILT_IN, profile_name
+from scheduler.engine.inputs import PlacementRequest, VolumeRule
 from scheduler.engine.rules.domain_counts import DomainFilter
 from scheduler.engine.rules.resources import Amounts
 from scheduler.engine.rules.selectors import Int64s, Mask
@@ -80,7 +79,7 @@ from scheduler.engine.usage import total_capacity
 from scheduler.model.choices import RECORDED_PER_JOB, Choice, Rule
 from scheduler.model.commands import Placement
 from scheduler.model.types import ResolvedJob
-from scheduler.planner import gang, large_updates, new_job
+from scheduler.planner import gang, new_job
 from scheduler.planner.addresses import FreeAddresses
 from scheduler.planner.blocked import LONG_QUEUE_JOBS, BlockCause, BlockedEvals, job_key
 from scheduler.planner.drf import NamespaceShares, namespace_turns
@@ -89,16 +88,15 @@ from scheduler.planner.nominations import LowerNominations
 from scheduler.planner.preemption import PRIORITY_LOWEST, Preemption, find_preemption, lacks_capacity, within_reach
 from scheduler.planner.repack import Repacker
 from scheduler.planner.reservations import ReservedRequests
-from scheduler.planner.restart_holds import WithheldRestarts
 from scheduler.planner.system_claims import SystemClaims
 from scheduler.planner.undo import UndoScope
-from scheduler.state import lost_quota
 from scheduler.state.apply.placement.preemption import available_for
+from scheduler.state.capacity.free import FreeCapacity
+from scheduler.state.capacity.holds import ALL_KINDS, HoldKind, Reservation
+from scheduler.state.capacity.places import Charge
+from scheduler.state.capacity.precedence import Standing, Waiter
 from scheduler.state.cluster_state import ClusterState
 from scheduler.state.evaluations import next_attempt
-from scheduler.state.holds import ALL_KINDS, HoldKind, Reservation, RestartHold, precedes_later_nominations
-from scheduler.state.store import StateStore
-from scheduler.state.tables.allocations import NONE
 from scheduler.state.tables.budgets import ProtectedAttempts
 from scheduler.state.tables.jobs import JobRecord
 from scheduler.state.tables.volumes import claims_of
@@ -120,6 +118,8 @@ _RETIRED_PER_DECISION: Final = 4
 """Retiring this many in-flight placements costs as much as one decision."""
 _PENALTIES_PER_DECISION: Final = 256
 """Penalising this many nodes costs as much as one decision."""
+_LOANS_PER_DECISION: Final = 4
+"""Lending this many placeholders costs as much as one decision."""
 MOVE_SEARCHES_MAX: Final = 64
 """How often one cycle may search in vain for another node for a nominated allocation. The next cycle continues."""
 _DECISIONS_PER_MOVE_SEARCH: Final = 8
@@ -152,12 +152,8 @@ class SchedulingCycle:
         stopping: dict[int, None],
         withheld: list[Assumption],
         now_ms: int,
-        avoided: Sequence[int] = (),
-        assumes_restarts: bool = True,
     ) -> None:
         self._now_ms = now_ms
-        self._avoided = avoided
-        """See `new_job.nodes_to_avoid`."""
         self.table = table
         self.budget = limit
         self.move_searches = MOVE_SEARCHES_MAX
@@ -178,8 +174,6 @@ class SchedulingCycle:
         self._reserved: list[tuple[Reservation, list[Assumption]]] = []
         """The reservations that the cycle has reached, with the assumptions for their holds."""
         self._booked_slots = planner.state.store.holds.slots((HoldKind.BOOKING,))
-        restart_holds = planner.restart_holds() if assumes_restarts else {}
-        self.restarts = WithheldRestarts(planner.state.store, self._scope, planner.tracker, restart_holds)
         self._lower_nominations = LowerNominations(self._scope, planner.tracker)
         self._admitted: dict[int, list[tuple[JobRecord, list[Placement]]]] = {}
         """By priority, the nominated allocations and gangs whose victims have exited."""
@@ -188,14 +182,16 @@ class SchedulingCycle:
         """Where this cycle has chosen a node for an allocation."""
         self._nominees: dict[int, dict[JobRecord, list[Placement]]] = {}
         """By priority and job, the nominations that still wait for their victims."""
-        self._nominated_later: dict[str, tuple[int, ...]] = {}
-        """By nominated allocation, the amounts of the nominations on its node that it need not wait for."""
         self._foreign_nominees: dict[str, None] = {}
         """The nominated jobs that another replica plans."""
         self._without_free_node: dict[Hashable, None] = {}
         """The feasibility keys of the nominated jobs for which no node has room."""
-        self._heirs: dict[int, None] = {}
-        """If the current job's namespace is at its quota, the only ordinals that its turn may place."""
+        self._returning: dict[int, int] = {}
+        """By slot, how many allocations of the current job fit in the places that are lent to it."""
+        self._successors: Collection[int] = ()
+        """The allocations of the current job that did not fit with what they inherit, and so will not without it."""
+        self._may_give_up = True
+        """False while the current job has yet to try the placeholders of lower priorities, and must not preempt."""
         self._blocked_count = 0
         planner.blocked_evals.expire()
 
@@ -247,10 +243,9 @@ class SchedulingCycle:
         early would cost it its nomination, because apply releases the nomination of a rejected placement.
         """
         gangs: dict[JobRecord, list[Placement]] = {}
-        self._note_later_nominations(nominated)
         for placement in nominated:
             job, ordinal = self._state.store.locate_revision(placement.allocation)
-            if job is None:
+            if job is None or job.replaces:
                 continue
             if is_local is not None and not is_local(job.id):
                 self._note_foreign_nominee(job, placement)
@@ -281,21 +276,6 @@ class SchedulingCycle:
         self._admitted.setdefault(job.spec.priority, []).append((job, nominated))
         self.budget -= len(nominated)
 
-    def _note_later_nominations(self, nominated: Sequence[Placement]) -> None:
-        """Fill in `_nominated_later`. The nominations of each node are given in order of precedence."""
-        by_slot: dict[int, tuple[int, ...]] = {}
-        below_priority: dict[tuple[int, int], tuple[int, ...] | None] = {}
-        for placement in reversed(nominated):
-            entry = self._planner.tracker.get((placement.allocation, placement.attempt))
-            if entry is None:
-                continue
-            later = by_slot.get(entry.slot)
-            lower = below_priority.setdefault((entry.slot, entry.record.spec.priority), later)
-            overtaken = lower if entry.record.spec.gang else later
-            if overtaken is not None and precedes_later_nominations(entry.record):
-                self._nominated_later[placement.allocation] = overtaken
-            by_slot[entry.slot] = entry.request.need if later is None else tuple(map(add, later, entry.request.need))
-
     def _note_nominees(self, job: JobRecord, nominated: Sequence[Placement]) -> None:
         if not job.is_system:
             self._nominees.setdefault(job.spec.priority, {}).setdefault(job, []).extend(nominated)
@@ -306,7 +286,7 @@ class SchedulingCycle:
         Other jobs win a node back from a lower priority by preemption, but a nominated job does not preempt again.
         """
         has_peers = self.table.view.local is not None  # nobody else plans in a fork or a dry run
-        if has_peers and _has_built_in_profile(self._state.store, job):  # this replica may lack the plugin
+        if has_peers and not self._state.store.uses_plugins(job):  # this replica may lack the plugin
             self._foreign_nominees[job.id] = None
             self._note_nominees(job, [placement])
 
@@ -320,10 +300,11 @@ class SchedulingCycle:
             if self.budget <= 0 or self.move_searches <= 0:
                 return
             untried = [placement for placement in nominated if placement.allocation not in searched]
-            if not untried or job.feasibility_key in self._without_free_node:
+            has_places = self._state.store.placeholders.has(job)
+            if not untried or (job.feasibility_key in self._without_free_node and not has_places):
                 continue
             budget, placed_before = self.budget, len(self.placements)
-            with self._state.store.jobs.guard(job, "planning"):
+            with self._state.store.jobs.guard(job, "planning"), self._lending_for_turn(job):
                 self._move_nominee(job, untried)
             if len(self.placements) > placed_before:
                 continue
@@ -337,26 +318,28 @@ class SchedulingCycle:
         tracker, request = self._planner.tracker, self._request_for(job)
         keys = ((placement.allocation, placement.attempt) for placement in nominated)
         entries = {key: entry for key in keys if (entry := tracker.get(key)) and job.pending.is_ready(entry.ordinal)}
-        with self._backfilling(job, [entry.slot for entry in entries.values() if job.spec.gang]) as scope:
-            if lacks_capacity(self._state, self.table, PRIORITY_LOWEST, request):
-                if not (self._reserved or self._booked_slots) and _has_built_in_profile(self._state.store, job):
+        standings = {entry.slot: Standing.NOMINATED for entry in entries.values() if job.spec.gang}
+        with self._backfilling(job, standings):
+            has_places = self._state.store.placeholders.has(job)
+            if not has_places and lacks_capacity(self._state, self.table, PRIORITY_LOWEST, request):
+                if not (self._reserved or self._booked_slots) and not self._state.store.uses_plugins(job):
                     self._without_free_node[job.feasibility_key] = None
                 return
-            if job.id in self._foreign_nominees and all(self._victims_have_exited(job, own) for own in nominated):
+            if job.id in self._foreign_nominees and self._victims_have_exited(job, nominated):
                 return
-            count, held = len(entries) if job.spec.gang else 1, self.restarts.quota_held_against(job)
             ordinals = [entry.ordinal for entry in entries.values()]
-            held = lost_quota.credit(job, self._state.store.attempts, ordinals[:count], held)
-            if self._state.store.namespaces.shortfalls(job.namespace, job.usage, count, held=held):
+            if not self._state.store.placeholders.has_quota(job, ordinals if job.spec.gang else ordinals[:1]):
                 return
             if job.spec.gang:
-                self._move_gang(job, entries, scope)
+                self._move_gang(job, entries)
                 return
-            # Only volumes, affinity and spread can let one allocation go where another cannot.
-            are_alike = not (job.is_pinned or self.table.has_workload_rules(request))
+            # Only its own place, volumes, affinity and spread can let one allocation go where another cannot.
+            are_alike = not (has_places or job.is_pinned or self.table.has_workload_rules(request))
             budget = self.budget
             for key, entry in entries.items():
-                if self._move_allocation(key, entry):
+                with self._lending(job, (entry.ordinal,), ()):
+                    has_moved = self._move_allocation(key, entry)
+                if has_moved:
                     budget = self.budget
                 elif are_alike:
                     return
@@ -373,13 +356,10 @@ class SchedulingCycle:
         request, usable = self._request_for(job), np.ones(len(self.table.view), dtype=bool)
         usable[[nomination.slot, *self._closed_nodes(job)]] = False
         if job.is_pinned:
-            rule = store.volumes.rule(claims_of(job.spec.workload, nomination.ordinal))
-            usable &= filters.volumes_mask(
-                self.table.view, replace(rule, node=rule.node or node_of_sharers(store, job))
-            )
+            usable &= filters.volumes_mask(self.table.view, self._node_rule(job, nomination.ordinal))
         # The nomination is hidden from affinity rather than lifted: that would reorder the GPUs and CPUs of its node.
         others = [assumption for assumption in self._withheld if assumption is not nomination]
-        with store.jobs.workloads.without(job.id, nomination.slot):
+        with store.jobs.workloads.without(nomination.job, nomination.slot):
             picker = NodePicker(self.table, job.id, request, [gang.only(self.table, usable)], others)
             penalties = self._penalties(job, nomination.ordinal)
             slot = picker.least_penalized(key[0], penalties, self._state.excluded_nodes(job))
@@ -391,18 +371,18 @@ class SchedulingCycle:
             with self._scope.nested() as given_up:
                 given_up.lift([nomination])
                 given_up.keep()
-        entry = InFlightPlacement(job.id, request, slot, job, nomination.ordinal, job.version)
+        whole = InFlightPlacement(job.id, request, slot, job, nomination.ordinal, job.version)
+        entry = self._planner.tracker.beyond_own(whole)
         self.table.cache.assume(entry)
         self._add(key, entry, choice)
         return True
 
-    def _move_gang(self, job: JobRecord, nominations: Mapping[AttemptKey, InFlightPlacement], loan: UndoScope) -> None:
+    def _move_gang(self, job: JobRecord, nominations: Mapping[AttemptKey, InFlightPlacement]) -> None:
         """Place a nominated gang if all members fit now, on any mix of its own nodes and others."""
         ordinals = [nomination.ordinal for nomination in nominations.values()]
         if len(nominations) < len(job.pending) or not self._shares.charge_nominated(job, ordinals):
             return
         slots = [nomination.slot for nomination in nominations.values()]
-        loan.lift(assumption for assumption in self._still_reserved() if assumption.slot in slots)
         keys = {nomination.ordinal: key for key, nomination in nominations.items()}
         addresses = self._addresses.for_gang(job)
         np.add.at(addresses, slots, 1)  # each nomination has taken one
@@ -417,77 +397,30 @@ class SchedulingCycle:
         if not all(self.table.view.present[nodes.last_slot(placement.node)] for placement in nominated):
             return False
         ordinals = [self._state.store.locate(placement.allocation)[1] for placement in nominated]
-        return (
-            all(self._victims_have_exited(job, placement) for placement in nominated)
-            and self._has_hardware(job, nominated)
-            and not self._waits_beside_holds(job, nominated)
-            and self._shares.charge_nominated(job, ordinals)
-        )
+        return self._victims_have_exited(job, nominated) and self._shares.charge_nominated(job, ordinals)
 
-    def _victims_have_exited(self, job: JobRecord, placement: Placement) -> bool:
-        """Return whether a nominated placement fits now that its victims may have exited."""
-        nodes = self._state.store.nodes
-        slot = nodes.slot_of[placement.node]
-        with self._state.store.jobs.guard(job, "planning"):
-            taken = any(slot in nodes.port_holders.get(port, ()) for port in job.ports)
-            cache, later = self.table.cache, self._nominated_later.get(placement.allocation)
-            fits = cache.is_within_capacity(slot) if later is None else bool((cache.left[:, slot] + later >= 0).all())
-            fits = fits or self._fits_in_own_place(job, placement)
-            return not taken and fits and not self._violates_constraints(job, slot)
-
-    def _fits_in_own_place(self, job: JobRecord, placement: Placement) -> bool:
-        """Return whether a nominated replacement fits on its held node, where other nominations may still wait."""
-        store = self._state.store
-        slot, ordinal = store.nodes.slot_of[placement.node], store.locate(placement.allocation)[1]
-        if not any(hold.is_for(job, ordinal) for hold in self._planner.restart_holds().get(slot, ())):
-            return False
-        nominees = [holder for holder, _ in store.holds.nominations_on(slot)]
-        has_unapplied = self._planner.tracker.on_node.get(slot, 0) > len(nominees)
-        admitted = (placements for jobs in self._admitted.values() for _, placements in jobs)
-        if has_unapplied or any(planned.node == placement.node for planned in chain.from_iterable(admitted)):
-            return False  # the state does not show those placements yet
-        count = nominees.count(job) if job.spec.gang else 1
-        free = store.holds.available_to(job, ordinal, slot, self._now_ms, count=count)
-        return free.check(job, count) is None
-
-    def _has_hardware(self, job: JobRecord, nominated: Sequence[Placement]) -> bool:
-        """Return whether apply would find the exclusive CPUs and aligned GPUs of an allocation or gang free."""
-        store = self._state.store
-        if not ((job.exclusive_cpus and store.nodes.cpus.pools) or (job.spec.gpu_thousandths and store.nodes.numa)):
-            return True
-        members = Counter(placement.node for placement in nominated)
-        for placement in nominated:
-            # On a node with restart holds, waiting for CPUs could deadlock: the restarting allocation may be waiting
-            # for the CPUs of this nomination. There, `_waits_beside_holds` waits only for the victims. If the CPUs
-            # still do not suffice, apply rejects the placement and drops the nomination.
-            if store.nodes.slot_of[placement.node] in self._planner.restart_holds():
-                continue
-            free = available_for(store, job, store.locate(placement.allocation)[1], placement)
-            if free.check_hardware(job, members[placement.node]) is not None:
-                return False
-        return True
-
-    def _waits_beside_holds(self, job: JobRecord, nominated: Sequence[Placement]) -> bool:
-        """Return whether a nomination must wait for more victims to exit because its node also has restart holds.
-
-        The cycle has not assumed the restart holds yet, so this asks the state instead of the cache.
-        """
+    def _victims_have_exited(self, job: JobRecord, nominated: Sequence[Placement]) -> bool:
+        """Return whether nominated placements fit now, or have nothing left to wait for. This asks the state."""
         store, members = self._state.store, Counter(placement.node for placement in nominated)
-        for placement in nominated:
-            slot = store.nodes.slot_of[placement.node]
-            if slot not in self._planner.restart_holds():
+        ordinals = [store.locate(placement.allocation)[1] for placement in nominated]
+        for placement, ordinal in zip(nominated, ordinals, strict=True):
+            slot, count = store.nodes.slot_of[placement.node], members[placement.node]
+            if not store.precedence.is_clearing(slot):
                 continue
-            is_clearing = any(store.attempts.stop_index[row] for row in store.nodes.rows[slot])
-            free = available_for(store, job, store.locate(placement.allocation)[1], placement)
-            if (is_clearing or store.is_being_vacated(slot)) and free.check(job, members[placement.node]):
-                return True
-        return False
+            shared = store.placeholders.shared(job, slot)
+            with store.jobs.guard(job, "planning"), store.placeholders.lent(job, ordinals, shared):
+                # The first check is much cheaper, and usually fails.
+                lacks_room = FreeCapacity(store.nodes, store.attempts, slot).check(job, count)
+                if lacks_room or available_for(store, job, ordinal, placement, self._now_ms, count).check(job, count):
+                    return False
+                if self._violates_constraints(job, slot):
+                    return False
+        return True
 
     def _violates_constraints(self, job: JobRecord, slot: int) -> bool:
         """Return whether a workload that is still stopping keeps the job off a node by affinity or spread rules."""
         store, view = self._state.store, self.table.view
-        is_clearing = any(store.attempts.stop_index[row] for row in store.nodes.rows[slot])
-        if not is_clearing or not store.jobs.depends_on_workloads(job):
+        if not store.jobs.depends_on_workloads(job):
             return False
         with store.jobs.workloads.assuming(None):  # do not count the job's own assumed allocation
             return not filters.passes_workload_filters(view, self._request_for(job), slot)
@@ -497,7 +430,6 @@ class SchedulingCycle:
     ) -> None:
         """Let the namespaces of one priority, and their jobs, take turns until nothing more can be placed."""
         jobs, shares = self._state.store.jobs, self._shares
-        self.restarts.reach(priority)
         self._schedule_system_jobs(priority, is_local, left_out)
         self._move_nominees(priority)
         counts = {name: count for name, count in jobs.queue.counts(priority).items() if name not in left_out}
@@ -556,67 +488,13 @@ class SchedulingCycle:
         with jobs.guard(job, "planning"), self.table.cache.counting_assumed(), self._scope:
             in_its_pool = [reservation for reservation in reservations if reservation.concerns(job.spec.pool)]
             self._reach_reservations(in_its_pool, job.spec.priority, is_local=lambda _: False)  # places no other job
-            self.restarts.reach(job.spec.priority)
             self._schedule_job(job, limit=job.replicas, share_limit=None, movable=False)
-
-    def schedule_replacements(self, job: JobRecord) -> None:
-        """Place the replacements of a large update that fit beside all holds. See `large_updates`."""
-        with self._state.store.jobs.guard(job, "planning"), self.table.cache.counting_assumed(), self._scope:
-            quota_left = self._shares.quota_left(job, self._quota_held_against(job))
-            has_quota = quota_left is None or quota_left >= self.budget
-            if has_quota and self._planner.blocked_evals.cause_of(job) is None:
-                self._place_replacements(job)
-
-    def _place_replacements(self, job: JobRecord) -> None:
-        store, request, picker = self._state.store, self._request_for(job), None
-        excluded, closed = self._state.excluded_nodes(job), self._closed_nodes(job)
-        if (claimed := self._room_beside_system_jobs(job)) is not None:  # the room there depends on the holds
-            closed += claimed[0].tolist()
-        held: list[int] = []  # the nodes that turned out to have room for their holders at most
-        for key, ordinal in self._unplaced(job, large_updates.replacements(store, job)):
-            if self.budget <= 0:
-                return
-            if picker is None:
-                open_nodes = gang.excluding(self.table, [*closed, *held])
-                picker = NodePicker(self.table, job.id, request, open_nodes, self._withheld)
-            penalties = self._penalties(job, ordinal)
-            slot = picker.least_penalized(key[0], penalties, excluded)
-            self.budget -= picker.cost
-            if slot is not None and not self._fits_beside_holds(job, ordinal, slot):
-                held.append(slot)
-                slot = None
-            choice = self._choice("score", picker, ordinal, slot, penalties)
-            if slot is None:
-                picker, slot, choice = None, self._own_node(job, ordinal, [*closed, *penalties]), Choice("held")
-                if slot is None:
-                    continue
-            entry = InFlightPlacement(job.id, request, slot, job, ordinal, job.version)
-            (picker or self.table.cache).assume(entry)
-            self._add(key, entry, choice)
-            if self._is_used_up(job, slot):
-                closed.append(slot)
-                picker = None
-
-    def _own_node(self, job: JobRecord, ordinal: int, closed: Collection[int]) -> int | None:
-        """Return the node of an allocation's restart hold, if it passes the filters and fits beside the other holds."""
-        hold = self._state.store.holds.restart_of(job, ordinal)
-        if hold is None or hold.slot in closed or not self._fits_beside_holds(job, ordinal, hold.slot):
-            return None
-        within = [gang.only(self.table, np.arange(len(self.table.view)) == hold.slot)]
-        picker = NodePicker(self.table, job.id, self._request_for(job), within, self._withheld)
-        self.budget -= picker.setup_cost
-        return picker.best(job.allocation(ordinal))
-
-    def _fits_beside_holds(self, job: JobRecord, ordinal: int, slot: int) -> bool:
-        store, tracker = self._state.store, self._planner.tracker
-        return large_updates.fits_beside_holds(store, self.table.cache, tracker, job, ordinal, slot)
 
     def _awaits_turn(self, job: JobRecord) -> bool:
         """Return whether a queued job has allocations that the next cycle would try to place."""
         if self._planner.blocked_evals.cause_of(job) is not None or next(self._unplaced(job), None) is None:
             return False
-        quota_left = self._shares.quota_left(job)
-        return quota_left is None or quota_left > 0 or bool(self._shares.affordable_heirs(job, {}, 1))
+        return self._shares.quota_left(job) != 0 or bool(self._with_own_quota(job))
 
     def _reach_reservations(
         self, reservations: Sequence[Reservation], priority: int, is_local: Callable[[str], bool] | None
@@ -634,7 +512,6 @@ class SchedulingCycle:
     def _hold_reservation(self, reservation: Reservation, is_local: Callable[[str], bool] | None) -> None:
         """Try the job with the reservation first. If it does not fit yet, withhold its capacity from later jobs."""
         job = reservation.job
-        self.restarts.reach(job.spec.priority)
         if self._is_in_flight(job):
             return  # its placements are in flight, so their capacity is assumed already
         if (is_local is None or is_local(job.id)) and not self._skip_if_blocked(job):
@@ -664,212 +541,210 @@ class SchedulingCycle:
             share_limit: The dominant share at which the namespace's turn ends, or None for no limit.
             movable: Whether the placements may be repacked at the end of the cycle.
         """
-        if shared := self.restarts.shared_slots(job):
-            with self.restarts.lending_shared(job), self._scope.nested() as scope:
-                scope.lift(assumption for assumption in self._still_reserved() if assumption.slot in shared)
-                self._take_turn(job, limit, share_limit, movable=False)
-        else:
+        placeholders, placed_before = self._state.store.placeholders, len(self.placements)
+        if not (placeholders.by_job or job.replaces):
             self._take_turn(job, limit, share_limit, movable=movable)
+            return
+        # Repacking knows nothing of what is lent.
+        movable = movable and not (placeholders.has(job) or job.replaces)
+        with self._lending_for_turn(job):
+            self._may_give_up = not placeholders.any_below(job.spec.priority)
+            self._take_turn(job, limit, share_limit, movable=movable and self._may_give_up)
+            has_tried_all, self._may_give_up = self._may_give_up, True
+            if not has_tried_all and len(self.placements) == placed_before:
+                with self._lending(job, (), placeholders.lower(job)):
+                    self._take_turn(job, limit, share_limit, movable=False)
+
+    def _lending_for_turn(self, job: JobRecord) -> AbstractContextManager[None]:
+        """Lend a job its shared places. The members of a gang may also change places with each other."""
+        members = job.pending.ordinals() if job.spec.gang else ()
+        return self._lending(job, members, self._state.store.placeholders.shared(job))
+
+    @contextmanager
+    def _lending(self, job: JobRecord, ordinals: Sequence[int], others: Sequence[Charge]) -> Iterator[None]:
+        """Show the own places of these allocations, and other placeholders, as free inside the context."""
+        store, cache, returning = self._state.store, self.table.cache, self._returning
+        with store.placeholders.lent(job, ordinals, others):
+            if slots := store.placeholders.ledger.trial_slots():
+                cache.reread(store.nodes.capacities, slots)
+                self.budget -= len(others) // _LOANS_PER_DECISION
+                rooms = ((slot, store.precedence.room(job, ordinals, slot)) for slot in slots)
+                self._returning = returning | {slot: room for slot, room in rooms if room}
+            yield
+        if slots:
+            self._returning = returning
+            cache.reread(store.nodes.capacities, slots)
 
     def _take_turn(self, job: JobRecord, limit: int, share_limit: int | None, *, movable: bool) -> None:
-        if self.restarts.of(job) and not job.spec.gang and self._place_holders(job, limit):
+        held, placed_before = self._quota_held_against(job), len(self.placements)
+        successors = [] if job.spec.gang else self._find_successors(job, held)
+        if successors and self._place_successors(job, successors, limit, held):
             return
-        quota_left = self._shares.quota_left(job, self._quota_held_against(job))
-        placed_before = len(self.placements)
+        self._successors = dict.fromkeys(successors)
+        self._place_others(job, limit, share_limit, held, movable=movable)
+        self._successors = ()
+        if len(self.placements) > placed_before:
+            names = (placement.allocation for placement in self.placements[placed_before:])
+            self._shares.charge(job, [int(name.rpartition(".")[2]) for name in names])
+        elif next(self._unplaced(job, successors), None) is not None:
+            self._block(job, "held")
+
+    def _place_others(
+        self, job: JobRecord, limit: int, share_limit: int | None, held: Amounts, *, movable: bool
+    ) -> None:
+        quota_left = self._shares.quota_left(job, held, job.pending.ready() if job.spec.gang else ())
         if quota_left is not None and quota_left < (job.pending.ready_count() if job.spec.gang else 1):
-            self._heirs = self._shares.affordable_heirs(job, self._quota_held_against(job), limit)
-            quota_left = len(self._heirs)
-            if not quota_left:
-                self._block(job, "held")
-                return
+            self._block(job, "held")
+            return
         if not job.spec.gang:
             limit = min(limit, self.budget if share_limit is None else self._shares.count_until(share_limit, job))
             limit = min(limit, self.budget if quota_left is None else min(quota_left, self.budget))
         # Whether booked or reserved capacity is free depends on the job. Repacking would not take that into account.
-        if job.spec.gang and self.restarts.of(job):
-            self._place_held_gang(job)
-        elif (job.spec.ordered or self._heirs) and self.restarts.of(job):
-            passed_on = {hold.slot: None for hold in self.restarts.of(job).values() if hold.lacks_quota}
-            with self._backfilling(job, passed_on), self._scope.nested() as scope:
-                scope.lift(self.restarts.shared_within(job))
-                scope.lift(assumption for assumption in self._still_reserved() if assumption.slot in passed_on)
-                self._place(job, limit, movable=False)
-        elif self._booked_slots or (self._reserved and job.spec.estimate_ms) or self._planner.admitting(job):
-            with self._backfilling(job):
+        if job.spec.gang:
+            self._place_gang(job)
+        elif self._returning or self._booked_slots or self._may_backfill(job):
+            with self._backfilling(job, dict.fromkeys(self._returning, Standing.RETURNING)):
                 self._place(job, limit, movable=False)
         else:
             self._place(job, limit, movable=movable and quota_left is None)
-        self._shares.charge(job, len(self.placements) - placed_before)
-        if self._heirs:
-            self._heirs = {}
-            self._shares.recount()
+
+    def _may_backfill(self, job: JobRecord) -> bool:
+        binds = self._state.store.precedence.binds
+        return any(not binds(Waiter.of(reservation), job, self._now_ms) for reservation, _ in self._reserved)
 
     def _quota_held_against(self, job: JobRecord) -> Amounts:
-        """Return the quota that the job must leave to restart holds, and to system jobs that any replica can place."""
-        store, planner, held = self._state.store, self._planner, self.restarts.quota_held_against(job)
-        inherits_quota = (job.spec.gang or job.spec.ordered) and self.restarts.of(job)
-        if inherits_quota or not store.namespaces.has_quota(job.namespace):
-            return held
-        claimed = planner.system_claims.quota_against(store, job, planner.tracker.of, self.table.view.present)
-        return Counter(held) + claimed
+        """Return the quota that the job must leave to system jobs that any replica can place."""
+        store, planner = self._state.store, self._planner
+        if not store.namespaces.has_quota(job.namespace) or (job.spec.gang and store.placeholders.has(job)):
+            return {}
+        return planner.system_claims.quota_against(store, job, planner.tracker.of, self.table.view.present)
 
-    def _place_holders(self, job: JobRecord, limit: int) -> bool:
-        """Place up to `limit` ready allocations that have a restart hold. Return whether any was placed."""
-        store, before = self._state.store, len(self.placements)
-        ready = [hold for hold in self.restarts.of(job).values() if job.pending.is_ready(hold.ordinal)]
-        closed = self.restarts.closed_to(job, is_holder=True) if ready and not job.is_system else []
-        held_quota: dict[Hashable, Amounts] = {}  # it differs only by how the holder grows
-        failed_slots: dict[int, None] = {}
-        for hold in ready:
-            key = job.allocation(hold.ordinal), next_attempt(job, store.attempts, hold.ordinal)
-            growth = hold.grows, *hold.inherited.usage.items()
-            if growth not in held_quota:
-                held_quota[growth] = self.restarts.quota_held_against(job, hold)
-            if key in self._skip or self._shares.quota_left(job, held_quota[growth]) == 0:
+    def _with_own_quota(self, job: JobRecord) -> list[int]:
+        """Return the first ready allocations whose placement frees quota."""
+        own_quota = self._state.store.placeholders.own_quota
+        return list(islice((ordinal for _, ordinal in self._unplaced(job) if own_quota(job, ordinal)), FAIR_SHARE))
+
+    def _find_successors(self, job: JobRecord, held: Amounts) -> list[int]:
+        """Return the ready allocations that inherit a place, or quota that they need."""
+        placeholders = self._state.store.placeholders
+        owners = job.pending.ready() if job.replaces else placeholders.owners(job)
+        ordinals = [one for one in owners if job.pending.is_ready(one) and placeholders.has_place(job, one)]
+        if self._shares.quota_left(job, held) == 0:
+            ordinals += self._with_own_quota(job)
+        return list(dict.fromkeys(ordinals))
+
+    def _place_successors(self, job: JobRecord, ordinals: Sequence[int], limit: int, held: Amounts) -> bool:
+        """Place up to `limit` of these allocations, and return whether any was placed."""
+        placeholders, placed_before = self._state.store.placeholders, len(self.placements)
+        failures = 0
+        for key, ordinal in self._unplaced(job, ordinals):
+            budget, has_own = self.budget, bool(placeholders.own_quota(job, ordinal))
+            if self._shares.quota_left(job, {} if has_own else held, (ordinal,)) == 0:
                 continue
-            if failed_slots and not hold.is_tied:
-                # The rest of the cluster has no room for the job, so only this holder's own node could help.
-                is_untried = hold.slot != NONE and hold.slot not in failed_slots
-                if not (is_untried and store.restart_holds.fits_without(job, hold.slot, job.spec.priority - 1)):
-                    continue
-            budget = self.budget
-            if not self._place_holder(key, hold, closed):
-                self.budget = budget  # the ordinary attempt that follows must get far enough to block the job
-                failed_slots[hold.slot] = None
-            elif len(self.placements) - before >= limit or self.budget <= 0:
+            if not self._place_successor(job, key, ordinal):
+                self.budget = budget  # the turn must get far enough to block the job
+                failures += not self._state.store.retention.is_sufficient(
+                    job, ordinal, placeholders.slot_of(job, ordinal)
+                )
+            if len(self.placements) - placed_before >= limit or self.budget <= 0 or failures >= FAIR_SHARE:
                 break
-        return len(self.placements) > before
+        return len(self.placements) > placed_before
 
-    def _place_holder(self, key: AttemptKey, hold: RestartHold, closed: list[int]) -> bool:
-        """Place an allocation that has a restart hold, and return whether it fitted.
-
-        The held capacity is lent to it for this decision. It may still choose another node that is not `closed`,
-        unless it is tied to the held one.
-        """
-        job, request, victims = hold.job, self._request_for(hold.job), None
-        # A reservation for a higher priority takes over the capacity, unless the holder can run nowhere else.
-        rivals = (reservation.job for reservation, _ in self._reserved if reservation.concerns(job.spec.pool))
-        is_outranked = any(rival.spec.priority > job.spec.priority for rival in rivals)
-        yields_to_reservation = is_outranked and not job.is_pinned
-        may_change_node = not (hold.is_tied or job.is_system)
-        usable = np.full(len(self.table.view), may_change_node)
-        usable[[*closed, *self._left_to_system_jobs(job)]] = False
-        if hold.slot != NONE:
-            usable[hold.slot] = True
-        elif not may_change_node:  # it has kept only its quota, but may still get its node by preemption
-            usable[self._state.store.attempts.node[job.newest_row(hold.ordinal)]] = True
-        usable[[*self._addresses.exhausted(job), *self._without_ports(job), *self._held_for_spread(job)]] = False
-        within, excluded = [gang.only(self.table, usable)], self._state.excluded_nodes(job)
-        with self._backfilling(job, (hold.slot,)), self._scope.nested() as scope:
-            self.restarts.lend(hold, scope)
-            behind = self._nominations_behind(hold)
-            scope.lift(behind)
-            if not (yields_to_reservation or self._state.store.holds.grows_into_reservation(hold)):
-                scope.lift(assumption for assumption in self._still_reserved() if assumption.slot == hold.slot)
+    def _place_successor(self, job: JobRecord, key: AttemptKey, ordinal: int) -> bool:
+        """Place an allocation with its own place lent to it, there or elsewhere. Return whether it fitted."""
+        request, returning = self._request_for(job), Standing.RETURNING
+        with self._lending(job, (ordinal,), ()), self._backfilling(job, dict.fromkeys(self._returning, returning)):
+            within = gang.excluding(self.table, self._closed_nodes(job))
+            rule = self._node_rule(job, ordinal) if job.is_pinned else VolumeRule()
+            if rule != VolumeRule():
+                within = [*within, gang.only(self.table, filters.volumes_mask(self.table.view, rule))]
             picker = NodePicker(self.table, job.id, request, within, self._withheld)
-            penalties = self._penalties(job, hold.ordinal)
-            slot = picker.least_penalized(key[0], penalties, excluded)
-            rule: Rule = "score" if may_change_node else "system" if job.is_system else "held"
-            choice = self._choice(rule, picker, hold.ordinal, slot, penalties)
-            self.budget -= picker.setup_cost + picker.cost + self.restarts.cost_of(hold)
-            if slot is None and not behind:  # a placement that preempts must respect all nominations
+            penalties, excluded = self._penalties(job, ordinal), self._state.excluded_nodes(job)
+            slot, victims = picker.least_penalized(key[0], penalties, excluded), None
+            decided_by: Rule = "system" if job.is_system else "held" if rule.node else "score"
+            choice = self._choice(decided_by, picker, ordinal, slot, penalties)
+            self.budget -= picker.setup_cost + picker.cost
+            if slot is None:
                 preempted = self._preempt(job, request, within=[*within, *gang.excluding(self.table, excluded)])
-                if preempted is not None:
-                    slot, victims = preempted.slot, self._victim_ids(preempted)
-        if slot is None:
-            return False
-        entry = InFlightPlacement(job.id, request, slot, job, hold.ordinal, job.version)
+                if preempted is None:
+                    return False
+                slot, victims = preempted.slot, self._victim_ids(preempted)
+        entry = self._planner.tracker.beyond_own(InFlightPlacement(job.id, request, slot, job, ordinal, job.version))
         self.table.cache.assume(entry)
         self._add(key, entry, choice, victims)
-        self._shares.charge(job, 1)
+        self._shares.charge(job, (ordinal,))
         return True
 
-    def _nominations_behind(self, hold: RestartHold, count: int = 1) -> list[Assumption]:
-        """Return the nominations that must not delay `count` holders whose places on one node are free."""
-        store, job, slot = self._state.store, hold.job, hold.slot
-        if not hold.fits or not store.holds.nominations_on(slot):
-            return []
-        stopping = [row for row in sorted(store.nodes.rows[slot]) if store.attempts.stop_index[row]]
-        # On a node that is being vacated, it must also fit beside the nominations, or the moves would be in vain.
-        for victims in (None, stopping) if store.is_being_vacated(slot) else (None,):
-            free = store.holds.available_to(job, hold.ordinal, slot, self._now_ms, victims=victims, count=count)
-            if free.check(job, count) is not None:
-                return []
-        nominations = (entry for entry in self._withheld if isinstance(entry, InFlightPlacement) and entry.slot == slot)
-        return [entry for entry in nominations if entry.record.spec.priority <= job.spec.priority]
-
-    def _place_held_gang(self, job: JobRecord) -> None:
-        """Like `_place_gang`, with the capacity that is held for the members. They may still choose other nodes."""
-        holds = list(self.restarts.of(job).values())
-        by_slot = {hold.slot: hold for hold in holds}
+    def _node_rule(self, job: JobRecord, ordinal: int) -> VolumeRule:
+        """Return where its volumes, or being part of a system job, let an allocation run."""
         store = self._state.store
-        exempt = {slot: None for slot, hold in by_slot.items() if not store.holds.grows_into_reservation(hold)}
-        with self._backfilling(job, by_slot), self._scope.nested() as scope:
-            scope.lift(assumption for assumption in self._still_reserved() if assumption.slot in exempt)
-            for hold in by_slot.values():
-                self.restarts.lend(hold, scope)
-            self._place_gang(job)
-        for hold in holds:
-            if hold.ordinal in self._planner.tracker.of(job.id):
-                self.restarts.note_placed(job, hold.ordinal)
+        rule = store.volumes.rule(claims_of(job.spec.workload, ordinal))
+        node = store.nodes.names[job.system_slots[ordinal]] if job.is_system else rule.node
+        return replace(rule, node=node or node_of_sharers(store, job))
 
     def _penalties(self, job: JobRecord, ordinal: int) -> Mapping[int, int]:
         store = self._state.store
-        penalties = self.restarts.with_penalties(store.failures.penalties(job, ordinal))
+        penalties = store.failures.penalties(job, ordinal)
         if not (store.jobs.pending_system or self._lower_nominations.slots):
             return penalties
         # A node on which a system job or a lower priority collects capacity looks emptiest, but is the last resort.
         lent = dict.fromkeys([*self._planner.system_claims.lent_slots(store, job), *self._lower_nominations.slots], 1)
-        if hold := self.restarts.of(job).get(ordinal):
-            lent.pop(hold.slot, None)
+        for slot in self._returning:
+            lent.pop(slot, None)
         self.budget -= len(lent) // _PENALTIES_PER_DECISION
         return {**lent, **penalties}
 
     def _place(self, job: JobRecord, limit: int, *, movable: bool) -> None:
-        if job.spec.gang:
-            self._place_gang(job)
-        elif job.is_pinned:
+        if job.is_pinned:
             self._place_pinned(job, limit)
         else:
             self._place_allocations(job, limit, movable=movable)
 
-    def _backfilling(self, job: JobRecord, held_slots: Collection[int] = ()) -> UndoScope:
+    def _backfilling(self, job: JobRecord, standings: Mapping[int, Standing]) -> UndoScope:
         """Return a scope in which the cache shows the free capacity as it is for this job.
 
-        The job loses the booked capacity that it would still be using when the booking starts. It gains the reserved
-        capacity that it may backfill. Bookings on `held_slots`, where the job has restart holds, do not count.
+        The job loses the booked capacity that it would still be using when the booking starts. It gains that of the
+        holds that do not bind it. `standings` says by slot what entitles it to a node.
         """
-        scope = self._scope.nested()
-        exempt = dict.fromkeys(held_slots) | self.restarts.shared_slots(job)
-        scope.assume(assumption for assumption in self._booked_against(job) if assumption.slot not in exempt)
-        for reservation, assumptions in self._reserved:
-            if self._state.store.holds.may_backfill(job, reservation, self._now_ms):
-                scope.lift(assumption for assumption in assumptions if id(assumption) in scope.withheld)
+        scope, binds = self._scope.nested(), self._state.store.precedence.binds
+        scope.assume(self._booked_against(job, standings))
+        waiters = [
+            (Waiter.of(reservation), held) for reservation, assumptions in self._reserved for held in assumptions
+        ]
+        nominations = (entry for entry in self._withheld if entry.slot in standings) if standings else ()
+        waiters += [
+            (Waiter(HoldKind.NOMINATION, one.record), one) for one in nominations if isinstance(one, InFlightPlacement)
+        ]
+        for waiter, assumption in waiters:
+            standing = standings.get(assumption.slot, Standing.NONE)
+            if id(assumption) in scope.withheld and not binds(waiter, job, self._now_ms, standing):
+                scope.lift([assumption])
         return scope
 
-    def _booked_against(self, job: JobRecord) -> list[Assumption]:
+    def _booked_against(self, job: JobRecord, standings: Mapping[int, Standing]) -> list[Assumption]:
         """Return assumptions for the booked capacity that the job may not use, on the nodes where that matters."""
         store, tracker = self._state.store, self._planner.tracker
-        slots, holds = self._booked_slots, store.holds
+        slots, precedence = self._booked_slots, store.precedence
         if not slots:
             return []
         may_preempt = job.spec.preemption != "Never" and store.nodes.by_priority.any_below(job.spec.priority)
-        if not (may_preempt or self._reserved or self.restarts.of(job)):
+        if not (may_preempt or self._reserved or standings):
             # Nothing can free more capacity during this turn, so only the nodes that have room now matter.
             room = gang.fit_counts(self._request_for(job), self.table.cache.left, self.table.cache.gpus(), {}, {})
             if room.sum() < (job.pending.ready_count() if job.spec.gang else 1):
                 return []
             slots = [slot for slot in slots if room.item(slot)]
-        outranks = holds.outranking(job)
+        outranks = {standing: precedence.outranking(job, standing) for standing in Standing}
 
-        def must_respect(number: int) -> bool:
+        def must_respect(standing: Standing, number: int) -> bool:
             holder = store.jobs.by_number[number]
             # A holder whose pending allocations are all in flight is assumed already, and must not count twice.
-            return outranks(number) and not 0 < len(holder.pending) <= len(tracker.of(holder.id))
+            return outranks[standing](number) and not 0 < len(holder.pending) <= len(tracker.of(holder.id))
 
         assumptions = []
         for slot in slots:
-            for claim in holds.booked_against(job, slot, self._now_ms, must_respect):
+            select = partial(must_respect, standings.get(slot, Standing.NONE))
+            for claim in precedence.booked_against(job, slot, self._now_ms, select):
                 request = PlacementRequest(
                     "",
                     claim.amounts,
@@ -887,7 +762,7 @@ class SchedulingCycle:
         is_small_cluster = self.table.view.node_count <= _SMALL_CLUSTER_NODES
         excluded, closed = self._state.excluded_nodes(job), self._closed_nodes(job)
         open_nodes = gang.excluding(self.table, closed)
-        movable = movable and not (open_nodes or self.restarts.of(job) or self._room_beside_system_jobs(job))
+        movable = movable and not (open_nodes or self._room_beside_system_jobs(job))
         for key, ordinal in self._unplaced(job):
             if picker is None:
                 picker = NodePicker(self.table, job.id, request, open_nodes, self._withheld)
@@ -924,8 +799,8 @@ class SchedulingCycle:
 
     def _closed_nodes(self, job: JobRecord) -> list[int]:
         """Return the nodes that have too few addresses or host ports for the job, or that a hold keeps it from."""
-        held = [*self._held_for_spread(job), *self.restarts.closed_to(job), *self._avoided]
-        return [*self._addresses.exhausted(job), *self._without_ports(job), *self._left_to_system_jobs(job), *held]
+        held = [*self._left_to_system_jobs(job), *self._held_for_spread(job)]
+        return [*self._addresses.exhausted(job), *self._without_ports(job), *held]
 
     def _is_used_up(self, job: JobRecord, slot: int) -> bool:
         """Return whether a placement has taken a node's last address, or the last capacity that system jobs leave."""
@@ -949,17 +824,17 @@ class SchedulingCycle:
         counts = np.where(claimed.is_closed, 0, gang.fit_counts(amounts_only, left, None, {}, {}))
         if job.spec.gpu_thousandths or job.exclusive_cpus:
             claimed.limit_by_hardware(counts, self._request_for(job).hardware, self.table.cache)
-        # Its own holds come first. `_place_holder` sees to those that belong to a single allocation.
+        # Its own places and holds come first.
         own = Counter[int]()
-        for kind in (HoldKind.BOOKING, HoldKind.NOMINATION, HoldKind.RESTART) if job.spec.gang else (HoldKind.BOOKING,):
+        for kind in (HoldKind.BOOKING, HoldKind.NOMINATION) if job.spec.gang else (HoldKind.BOOKING,):
             holds = self._state.store.holds.of(job.number, kind)
             own |= Counter(hold.slot for hold in holds for _ in range(hold.count))
         for position in np.flatnonzero(np.isin(claimed.slots, list(own))) if own else ():
             own_slot = claimed.slots.item(position)
             planned = self.table.cache.peers(job.id).get(own_slot, 0)
             counts[position] = max(counts[position], own[own_slot] - planned)
-        if shared := self.restarts.shared_slots(job):
-            counts[np.isin(claimed.slots, list(shared))] = len(job.pending)
+        for position in np.flatnonzero(np.isin(claimed.slots, list(self._returning))) if self._returning else ():
+            counts[position] = max(counts[position], self._returning[claimed.slots.item(position)])
         return claimed.slots, counts
 
     def _held_for_spread(self, job: JobRecord) -> list[int]:
@@ -984,25 +859,19 @@ class SchedulingCycle:
 
         Each allocation may need a different node. So unlike `_place_allocations`, this goes on after one does not fit.
         """
-        store, request = self._state.store, self._request_for(job)
-        placed = 0
+        request, placed = self._request_for(job), 0
         failed_nodes: dict[str, None] = {}  # the empty name stands for allocations that may use any node
         # Ruling out nodes in one step keeps those that are full from using up the budget of every cycle.
         priority = PRIORITY_LOWEST if job.spec.preemption == "Never" else job.spec.priority
         usable = within_reach(self._state, self.table, priority, request).copy()
         usable[self._closed_nodes(job)] = False
         any_usable = usable.any()
-        shared_node = node_of_sharers(store, job)
         ordinals = None
         if job.is_system:  # it may wait on thousands of nodes, of which few are usable
             usable_slots = dict.fromkeys(np.flatnonzero(usable).tolist())
             ordinals = [ordinal for ordinal in job.pending.ready() if job.system_slots[ordinal] in usable_slots]
         for key, ordinal in self._unplaced(job, ordinals) if any_usable else ():
-            rule = store.volumes.rule(claims_of(job.spec.workload, ordinal))
-            if job.is_system:
-                rule = replace(rule, node=store.nodes.names[job.system_slots[ordinal]])
-            elif not rule.node:
-                rule = replace(rule, node=shared_node)
+            rule = self._node_rule(job, ordinal)
             if rule.conflict or rule.node in failed_nodes:
                 continue
             allowed = usable & filters.volumes_mask(self.table.view, rule)
@@ -1045,25 +914,20 @@ class SchedulingCycle:
             return
         if job.pending.backing_off() or self._state.store.has_stopping_member(job):
             return
-        if self._place_before_nominations(job, keys):
+        if self._return_gang(job, keys):
             return
-        if not self._place_members(job, keys, self._addresses.for_gang(job), preempts=True):
-            self._mark_unschedulable(job, request)
+        with self._backfilling(job, {}):
+            if not self._place_members(job, keys, self._addresses.for_gang(job), preempts=True):
+                self._mark_unschedulable(job, request)
 
-    def _place_before_nominations(self, job: JobRecord, keys: dict[int, AttemptKey]) -> bool:
-        """Try to return a gang to places that are free beside waiting nominations. Return whether it worked."""
-        holds = [hold for hold in self.restarts.of(job).values() if hold.fits]
-        places = Counter(hold.slot for hold in holds)
-        by_slot = {hold.slot: hold for hold in holds}
-        behind = {slot: self._nominations_behind(hold, places[slot]) for slot, hold in by_slot.items()}
-        if not any(behind.values()):
+    def _return_gang(self, job: JobRecord, keys: dict[int, AttemptKey]) -> bool:
+        """Try to return a gang to its own places on nodes with holds, and no more than these. Say if it worked."""
+        contested = [slot for slot in self._returning if slot in self._state.store.holds.on]
+        if not contested:
             return False
         room = self._addresses.for_gang(job)
-        with self._scope.nested() as scope:
-            for slot, nominations in behind.items():
-                if nominations:
-                    scope.lift(nominations)
-                    room[slot] = min(room[slot], places[slot])
+        room[contested] = np.minimum(room[contested], [self._returning[slot] for slot in contested])
+        with self._backfilling(job, dict.fromkeys(contested, Standing.RETURNING)):
             return self._place_members(job, keys, room, preempts=False)
 
     def _place_members(self, job: JobRecord, keys: dict[int, AttemptKey], addresses: Int64s, *, preempts: bool) -> bool:
@@ -1112,7 +976,7 @@ class SchedulingCycle:
             preempts: Whether a member that does not fit may preempt.
         """
         addresses = addresses.copy()
-        addresses[[*self._without_ports(job), *self._held_for_spread(job), *self.restarts.closed_to(job)]] = 0
+        addresses[[*self._without_ports(job), *self._held_for_spread(job)]] = 0
         domains, picker = within, None
         found, victims = list[InFlightPlacement](), list[Victims]()
         choices: dict[int, Choice | None] = {}
@@ -1145,7 +1009,11 @@ class SchedulingCycle:
                 if not addresses[slot]:
                     picker, freed_for = None, 0
             members.keep()
-        for entry, key, leaving in zip(found, keys.values(), victims, strict=True):
+        for whole, key, leaving in zip(found, keys.values(), victims, strict=True):
+            entry = self._planner.tracker.beyond_own(whole)
+            if entry is not whole:
+                self.table.cache.assume(whole, -1)
+                self.table.cache.assume(entry)
             # An empty tuple of victims nominates a member, so that it waits for the members that do preempt.
             self._add(key, entry, choices.get(entry.ordinal), leaving if any(victims) else None)
         return True
@@ -1173,7 +1041,7 @@ class SchedulingCycle:
         spares: Sequence[int] = (),
     ) -> None:
         """Add a placement that is already assumed to the plan. For another replica's job, only keep its capacity."""
-        if entry.job in self._foreign_nominees:
+        if entry.record.id in self._foreign_nominees:
             self._scope.adopt(entry)
             self._scope.mark_withheld([entry])
             return
@@ -1181,8 +1049,8 @@ class SchedulingCycle:
         self._planner.blocked_evals.expire()  # it may satisfy the affinity of a blocked job
         self._addresses.note_placed(entry.slot)
         self._planned_slots[entry.slot] = self._planned_namespaces[entry.record.namespace] = None
-        if not entry.record.spec.gang:  # a gang's holds are still lent; see `_place_held_gang`
-            self.restarts.note_placed(entry.record, entry.ordinal, entry.slot)
+        if entry.record.replaces:  # it is only nominated, because its old copy still runs
+            victims, spares = victims or (), ()
         if victims is not None:
             self._scope.mark_withheld([entry])
         view = self.table.view
@@ -1240,7 +1108,7 @@ class SchedulingCycle:
             # Replicas come first. A surge allocation in the last place would wait for the replica that it keeps out.
             ordinals = sorted(ordinals)
         for ordinal in self._state.store.revisions.among(job, ordinals):
-            if ordinal not in in_flight and (not self._heirs or ordinal in self._heirs):
+            if ordinal not in in_flight and ordinal not in self._successors:
                 key = job.allocation(ordinal), next_attempt(job, self._state.store.attempts, ordinal)
                 if key not in self._skip:
                     yield key, ordinal
@@ -1249,7 +1117,9 @@ class SchedulingCycle:
         self, job: JobRecord, request: PlacementRequest, limit: int = 1, within: Sequence[DomainFilter] = ()
     ) -> Preemption | None:
         """Find victims whose capacity fits 1 to `limit` allocations of the job, or return None."""
-        if job.spec.preemption == "Never":
+        if job.spec.preemption == "Never" or not self._may_give_up:
+            return None
+        if self._state.store.placeholders.has_more_shared_than_lent(job):
             return None
         if not self._state.store.nodes.by_priority.any_below(job.spec.priority):
             return None
@@ -1286,14 +1156,11 @@ class SchedulingCycle:
         return NodePicker(self.table, job.id, request, within, self._still_reserved()).best(job.id) is not None
 
     def _fits_on_awaited_node(self, job: JobRecord, request: PlacementRequest, within: Sequence[DomainFilter]) -> bool:
-        """Return whether the job has room or a restart hold on a node that is absent, but may return soon."""
+        """Return whether the job has room on a node that is absent, but may return soon."""
         if not self._planner.awaited:
             return False
         view, cache = self.table.view, self.table.cache
         has_room = gang.fit_counts(request, cache.left, cache.gpus(), {}, {}) > 0
-        for hold in self.restarts.of(job).values():
-            if hold.fits and job.pending.is_ready(hold.ordinal):
-                has_room[hold.slot] = True
         usable = np.logical_and.reduce([self._awaited, view.ready, has_room, *filters.static_masks(view, request)])
         return any(all(rule.admits(slot) for rule in within) for slot in np.flatnonzero(usable).tolist())
 
@@ -1321,6 +1188,8 @@ class SchedulingCycle:
 
     def _block(self, job: JobRecord, cause: BlockCause) -> None:
         """Record that a job cannot be placed now, and charge the cycle for that."""
+        if not self._may_give_up:
+            return
         if cause != "foreign":
             self.blocked[job.id] = None
         # A stand-in says nothing about the stored job, which may preempt.
@@ -1336,7 +1205,7 @@ class SchedulingCycle:
         """Return whether only freed capacity can help the job, whatever happens to affinity and spread."""
         if request.ports or self.table.needs_hardware(request) or self._state.store.failures.repeated(job):
             return False
-        if job.is_pinned or self.restarts.of(job) or self._closed_nodes(job):
+        if job.is_pinned or job.replaces or self._state.store.placeholders.has(job) or self._closed_nodes(job):
             return False
         if self._fits_on_awaited_node(job, request, ()):  # the loss of that node lets it preempt
             return False
@@ -1373,8 +1242,8 @@ class ProposedPlan(Struct, frozen=True):
 class Planner:
     """Make plans against one state, and cache what does not change between cycles.
 
-    The caches never affect a decision: a new planner makes the same plan, apart from `FAILED_CYCLES_MAX`,
-    `MOVE_SEARCHES_MAX` and `large_updates.CYCLES_MAX`.
+    The caches never affect a decision: a new planner makes the same plan, apart from `FAILED_CYCLES_MAX` and
+    `MOVE_SEARCHES_MAX`.
     """
 
     def __init__(self, state: ClusterState) -> None:
@@ -1388,8 +1257,6 @@ class Planner:
         self._retries = 0
         """Counts the calls of `retry_all`."""
         self._ownership: Hashable = None
-        self._update_cycles = 0
-        """The cycles for large updates since the last ordinary cycle."""
         self._failed_cycles = 0
         self._failed_namespaces: dict[str, None] = {}
         self._table: ScoreTable | None = None
@@ -1399,8 +1266,6 @@ class Planner:
         self._nominee_classes: dict[Hashable, JobRecord] = {}
         self._with_spread: dict[JobRecord, list[int]] = {}
         """The slots of those nominations whose jobs have spread constraints."""
-        self._restart_holds: tuple[int, dict[int, list[RestartHold]]] = (-1, {})
-        """(log index, the restart holds in force at that index)."""
         self._victims: tuple[int, dict[tuple[str, int], int | None]] = (-1, {})
         """(log index, the rows of in-flight victims by allocation and epoch at that index)."""
         self.awaited: Sequence[str] = ()
@@ -1457,22 +1322,6 @@ class Planner:
         # Syncing the cache has already used some of this turn of the event loop.
         limit = max(1, limit - (self.tracker.changes - changes) // _RETIRED_PER_DECISION)
         withheld = self._withheld(nominated, in_flight)
-        if updated := large_updates.next_job(self.state.store, is_local, self._update_cycles, self.state.index):
-            cycle = SchedulingCycle(
-                self,
-                table,
-                skip=skip,
-                limit=limit,
-                stopping={},
-                withheld=withheld,
-                now_ms=now_ms,
-                assumes_restarts=False,
-            )
-            cycle.schedule_replacements(updated)
-            if cycle.placements:
-                self._update_cycles += 1
-                return ProposedPlan(tuple(cycle.placements), (), more=True, ring_epoch=self.state.store.shards.epoch)
-        self._update_cycles = 0
         cycle = SchedulingCycle(
             self,
             table,
@@ -1523,18 +1372,8 @@ class Planner:
         table = self._synced_table(absent, owner, {**nominated, **in_flight} if nominated else in_flight, now_ms)
         reserved = self._reservations()
         self._refresh_system_claims(now_ms)
-        withheld, avoided = self._withheld(nominated, in_flight), new_job.nodes_to_avoid(store, job)
-        cycle = SchedulingCycle(
-            self,
-            table,
-            skip=(),
-            limit=new_job.DECISIONS_MAX,
-            stopping={},
-            withheld=withheld,
-            now_ms=now_ms,
-            avoided=avoided,
-            assumes_restarts=not avoided,
-        )
+        withheld, limit = self._withheld(nominated, in_flight), new_job.DECISIONS_MAX
+        cycle = SchedulingCycle(self, table, skip=(), limit=limit, stopping={}, withheld=withheld, now_ms=now_ms)
         cycle.schedule_new_job(job, reserved, is_local)
         if cycle.placements:
             self.tracker.new_jobs[job.id] = job
@@ -1568,13 +1407,15 @@ class Planner:
         is_unique = (
             spec.gang
             or job.is_pinned
+            or job.replaces
             or store.holds.has(job, ALL_KINDS)
+            or store.placeholders.has(job)
             or job.number in store.holds.due_ms
             or store.jobs.depends_on_workloads(job)
             or self.nominated_with_spread(above=job)  # their constraints select by labels
-            or not _has_built_in_profile(store, job)  # a plugin sees labels
+            or store.uses_plugins(job)  # a plugin sees labels
             or store.failures.of(job)
-            or (store.namespaces.has_quota(job.namespace) and lost_quota.heirs(job, store.attempts))
+            or (store.namespaces.has_quota(job.namespace) and not store.nodes.lost.keys().isdisjoint(job.per_node))
         )
         if is_unique:
             return job_key(job)
@@ -1594,7 +1435,7 @@ class Planner:
         for name in jobs.queue:
             if is_local is None or is_local(name):
                 job = jobs.by_id[name]
-                if job.pending.ready_count() > len(in_flight) + len(skip):
+                if job.rollout.queued or job.pending.ready_count() > len(in_flight) + len(skip):
                     return False
                 for ordinal in job.pending.ready():
                     key = job.allocation(ordinal), next_attempt(job, self.state.store.attempts, ordinal)
@@ -1611,7 +1452,7 @@ class Planner:
                 job, _ = store.locate_revision(placement.allocation)
                 if job is None:
                     continue
-                if not job.is_system and _has_built_in_profile(store, job):
+                if not job.is_system and not job.replaces and not store.uses_plugins(job):
                     self._nominee_classes[job.feasibility_key, job.spec.priority] = job
                 if job.spec.rules.spread and store.holds.has(job, (HoldKind.NOMINATION,)):
                     self._with_spread.setdefault(job, []).append(store.nodes.slot_of[placement.node])
@@ -1643,18 +1484,9 @@ class Planner:
             self.retry_all()
 
     def admitting(self, job: JobRecord) -> tuple[int, ...]:
-        """Return the numbers of the jobs whose reserved capacity this job may use. See `Holds.admits_service`."""
+        """Return the numbers of the jobs whose reserved capacity this job may use. See `Precedence.admits_service`."""
         holders = (reservation.job for reservation in self._reserved if reservation.concerns(job.spec.pool))
-        return tuple(holder.number for holder in holders if self.state.store.holds.admits_service(job, holder))
-
-    def restart_holds(self) -> dict[int, list[RestartHold]]:
-        """Return the restart holds by slot. If they have changed, unschedulable jobs are retried."""
-        index, before = self._restart_holds
-        if index != self.state.index:
-            self._restart_holds = self.state.index, self.state.store.restart_holds.active()
-            if _summary(self._restart_holds[1]) != _summary(before):
-                self.retry_all()
-        return self._restart_holds[1]
+        return tuple(holder.number for holder in holders if self.state.store.precedence.admits_service(job, holder))
 
     def _stopping_rows(self, in_flight: Mapping[AttemptKey, Placement]) -> dict[int, None]:
         """Return the rows of the live attempts whose preemption is in flight.
@@ -1700,9 +1532,8 @@ class Planner:
         for key, placement, job, ordinal in self.tracker.untracked(in_flight):
             slot = self.state.store.nodes.last_slot(placement.node)
             with self.state.store.jobs.guard(job, "planning"):
-                entry = InFlightPlacement(
-                    job.id, request_for(job, self._table.view.resources), slot, job, ordinal, job.version
-                )
+                request = request_for(job, self._table.view.resources)
+                entry = self.tracker.beyond_own(InFlightPlacement(job.id, request, slot, job, ordinal, job.version))
                 self._table.cache.assume(entry)
             self.tracker.add(key, entry)
         return self._table
@@ -1725,15 +1556,3 @@ class Planner:
         return has_same_inputs and table.cache.sync(
             nodes.capacities, self._present[1], nodes.gpus.free(len(nodes)), retired
         )
-
-
-def _has_built_in_profile(store: StateStore, job: JobRecord) -> bool:
-    return profile_name(store.profiles.selected, job.spec.profile, job.namespace) in BUILT_IN
-
-
-def _summary(by_slot: Mapping[int, list[RestartHold]]) -> list[tuple[int, ...]]:
-    """Reduce restart holds to the fields whose change is a reason to retry blocked jobs."""
-    holds = (hold for holds in by_slot.values() for hold in holds)
-    return [
-        (hold.job.number, hold.version, hold.ordinal, hold.slot, hold.fits, hold.sized_as is hold.job) for hold in holds
-    ]

@@ -32,9 +32,10 @@ from scheduler.engine.rules.selectors import Int64s, Mask
 from scheduler.engine.score_table import ScoreTable
 from scheduler.engine.scores import FIT_THRESHOLD
 from scheduler.model.types import JOB_LABEL, PRIORITY_MAX, GpuShare, Requirement, matches
-from scheduler.state.claims import FreeCapacity
+from scheduler.state.capacity.free import FreeCapacity
+from scheduler.state.capacity.holds import NOMINATED
 from scheduler.state.cluster_state import ClusterState
-from scheduler.state.holds import NOMINATED
+from scheduler.state.tables.allocations import NONE
 from scheduler.state.tables.budgets import ProtectedAttempts
 from scheduler.state.tables.jobs import JobRecord, JobTable
 
@@ -204,7 +205,8 @@ class Holders:
         for port in request.ports:
             holders = state.store.nodes.port_holders.get(port, {})
             slots, rows = (np.array(list(column), dtype=np.int64) for column in (holders.keys(), holders.values()))
-            self._highest[slots] = np.maximum(self._highest[slots], self._priorities(rows))
+            priorities = np.where(rows == NONE, _ABOVE_ALL, self._priorities(rows.clip(0)))  # NONE is a placeholder
+            self._highest[slots] = np.maximum(self._highest[slots], priorities)
         if self._gpus:
             self._find_users(count)
 
@@ -481,7 +483,7 @@ class _VictimSearch:
         rows = sorted(store.nodes.rows[slot])
         stops, priorities = attempts.stop_index.values_at(rows), attempts.priority.values_at(rows)
         for row, stop_index, priority in zip(rows, stops, priorities, strict=True):
-            if stop_index > 0 and store.restart_holds.will_be_held_against(self._job, row):
+            if stop_index > 0 and store.retention.will_be_kept_from(self._job, row):
                 continue  # counting on its capacity would stop the other victims in vain
             if stop_index > 0 or row in self._stopping:
                 ending.append(row)

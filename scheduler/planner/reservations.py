@@ -9,13 +9,13 @@ from msgspec.structs import replace
 
 from scheduler.engine.assume_cache import Assumption
 from scheduler.engine.inputs import PlacementRequest
-from scheduler.state.claims import Claim
-from scheduler.state.holds import Reservation
+from scheduler.state.capacity.free import Claim
+from scheduler.state.capacity.holds import Reservation
 from scheduler.state.store import StateStore
 
 
 class ReservedRequests:
-    """The results of `Holds.reserved_claims` for the current reservations."""
+    """The results of `Precedence.reserved_claims` for the current reservations."""
 
     def __init__(self) -> None:
         self._claims: dict[tuple[int, int], list[Claim]] = {}
@@ -37,12 +37,13 @@ class ReservedRequests:
                     count,
                     nodes.changed_at(slot),
                     tuple(nodes.capacities.allocated[slot]),
+                    tuple(store.placeholders.on.get(slot, ())),
                 )
                 if stamp == old_stamps.get(key):
                     self._claims[key] = old_claims[key]
                     continue
                 with store.jobs.guard(job, "planning"):
-                    self._claims[key] = store.holds.reserved_claims(reservation, slot, count)
+                    self._claims[key] = store.precedence.reserved_claims(reservation, slot, count)
         return self._claims != old_claims
 
     def assumptions(self, reservation: Reservation, whole: PlacementRequest) -> list[Assumption]:

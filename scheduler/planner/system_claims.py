@@ -1,4 +1,4 @@
-"""The claims of waiting system jobs on all nodes, as arrays. See `scheduler.state.apply.placement.system_claims`.
+"""The claims of waiting system jobs on all nodes, as arrays. See `scheduler.state.capacity.system_claims`.
 
 Evaluating a node reads its attempts, and a system job may wait on every node. So each refresh evaluates only a few:
 the changed ones first, and then the others in rotation, because a quota or an affinity changes without touching the
@@ -18,13 +18,12 @@ from msgspec import Struct
 from scheduler.engine.assume_cache import AssumeCache
 from scheduler.engine.rules.numa import Need
 from scheduler.engine.rules.selectors import Int64s, Mask
-from scheduler.state.apply.placement import plan_apply
-from scheduler.state.apply.placement.system_claims import (
-    admits_replacements,
+from scheduler.state.apply.placement import checks
+from scheduler.state.capacity.system_claims import (
     awaited_slots,
+    binds,
     claimants,
     fits_now,
-    precedes,
     without_spare,
 )
 from scheduler.state.store import StateStore
@@ -159,7 +158,7 @@ class SystemClaims:
 
     def _evaluate(self, store: StateStore, slot: int, now_ms: int) -> bool:
         """Evaluate the claims on one node, and return whether they have changed."""
-        current, has_changed = without_spare(store, slot, plan_apply.system_claims_on(store, slot, now_ms)), False
+        current, has_changed = without_spare(store, slot, checks.system_claims_on(store, slot, now_ms)), False
         for claimant, claims in self._by_job.items():
             job = store.revisions.record(claimant, claimant.ordinal_on.get(slot, NONE))
             claim, before = current.get(job), claims.on(slot)
@@ -174,8 +173,9 @@ class SystemClaims:
         return has_changed
 
     def admitting(self, store: StateStore, job: JobRecord) -> tuple[JobRecord, ...]:
-        """Return the system jobs that precede a job only where they fit at once. See `admits_replacements`."""
-        return tuple(other for other in self._by_job if precedes(other, job) and admits_replacements(store, other, job))
+        """Return the system jobs that precede a job only where they fit at once."""
+        preceding = (other for other in self._by_job if binds(store, other, job))
+        return tuple(other for other in preceding if not binds(store, other, job, fits_now=False))
 
     def lent_slots(self, store: StateStore, job: JobRecord) -> list[int]:
         """Return the nodes on which a job may take the capacity that a system job is collecting."""
@@ -194,7 +194,7 @@ class SystemClaims:
         """
         held = Counter[str]()
         for other, claims in self._by_job.items():
-            if other.namespace == job.namespace and precedes(other, job):
+            if other.namespace == job.namespace and binds(store, other, job):
                 waits = claims.fits_now & present
                 waits[[other.system_slots[ordinal] for ordinal in in_flight(other.id)]] = False
                 count = min(int(waits.sum()), store.namespaces.quota_left(other.namespace, other.usage) or 0)
@@ -208,7 +208,7 @@ class SystemClaims:
 
         `in_flight` returns the ordinals of a job whose capacity the caller has subtracted already.
         """
-        preceding = [(other, claims) for other, claims in self._by_job.items() if precedes(other, job)]
+        preceding = [(other, claims) for other, claims in self._by_job.items() if binds(store, other, job)]
         if not preceding:
             return None
         slots = self._slots if slot is None else np.array([slot])
@@ -216,7 +216,7 @@ class SystemClaims:
         is_claimed, is_closed = np.zeros(len(slots), dtype=bool), np.zeros(len(slots), dtype=bool)
         hardware = []
         for other, claims in preceding:
-            waits = claims.fits_now[slots] if admits_replacements(store, other, job) else claims.is_claimed[slots]
+            waits = claims.is_claimed[slots] if binds(store, other, job, fits_now=False) else claims.fits_now[slots]
             if planned := in_flight(other.id):
                 waits &= ~np.isin(slots, [other.system_slots[ordinal] for ordinal in planned])
             amounts += claims.amounts.take(slots, axis=1) * waits

@@ -170,6 +170,9 @@ def cluster_metrics(store: StateStore) -> Iterator[Metric]:
     nodes, count = store.nodes, len(store.nodes)
     ready = nodes.table.columns["ready"].dense(count).astype(bool)
     yield family("jobs_waiting", "Jobs with pending allocations", [((), len(store.jobs.pending))])
+    held_by_resource = zip(nodes.capacities.resources, nodes.held, strict=True)
+    held = [((name,), int(column.dense(count).sum()) / _DIVISORS.get(name, 1)) for name, column in held_by_resource]
+    yield family("resource_held", "Capacity kept for allocations that are about to start", held, labels=("resource",))
     yield family("nodes", "Nodes registered", [((), len(nodes.slot_of))])
     yield family("nodes_ready", "Schedulable nodes", [((), int(ready.sum()))])
     lost = sum(nodes.entries[slot].lost_index > 0 for slot in nodes.slot_of.values())

@@ -116,5 +116,5 @@ def _fits_elsewhere(store: StateStore, job: JobRecord, row: int, fits: Mask) -> 
     held = [slot for slot in sorted(store.holds.on) if fits[slot]]
     if np.count_nonzero(fits) > len(held):
         return True
-    left = (store.holds.available_to(job, ordinal, slot, store.command_time_ms) for slot in held[:HELD_NODES_MAX])
+    left = (store.precedence.available_to(job, ordinal, slot, store.command_time_ms) for slot in held[:HELD_NODES_MAX])
     return any(free.check(job) is None for free in left)

@@ -130,6 +130,8 @@ class ClusterState(ABC):
             result = self._follow_progress(index, envelope.command, result)
             self._propagate(index, envelope.command, result)
             result = self._follow_progress(index, envelope.command, result)  # of jobs whose dependencies were just met
+            if released := self.store.retention.settle(index):
+                result = replace(result, changes=(*result.changes, *released))
             if self.store.jobs.released:
                 secrets.drop_released(self.store.objects, self.store.jobs)
         self.advance(index, term)
@@ -243,7 +245,7 @@ class ClusterState(ABC):
     def nominations(self) -> dict[tuple[str, int], commands.Placement]:
         """Return the valid nominations as placements, by (allocation, attempt)."""
         placements = {}
-        for job, hold in self.store.holds.nominations():
+        for job, hold in self.store.precedence.nominations():
             key = job.allocation(hold.ordinal), next_attempt(job, self.store.attempts, hold.ordinal)
             placements[key] = commands.Placement(
                 *key, job.version, self.store.nodes.names[hold.slot], hold.generation, choice=Choice("nominated")

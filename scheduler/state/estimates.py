@@ -38,11 +38,11 @@ class Estimates:
         return *self._nodes.vector(self._attempts.need(row)), gpus.thousandths * len(gpus.devices) if gpus else 0
 
     def free(self, slot: int) -> list[int]:
-        """Like `need`, for what is not allocated on a node."""
-        capacities = self._nodes.capacities
-        amounts = zip(capacities.allocatable[slot], capacities.allocated[slot], strict=True)
-        gpus = int(sum(self._nodes.gpus.free_of(slot))) if self._nodes.entries[slot].gpus.count else 0
-        return [*(total - used for total, used in amounts), gpus]
+        """Like `need`, for what no attempt is allocated on a node. Placeholders last too briefly for a forecast."""
+        nodes = self._nodes
+        amounts = zip(nodes.capacities.allocatable[slot], nodes.allocated, strict=True)
+        gpus = sum(nodes.gpus.free_of(slot)) + nodes.held_gpus[slot] if nodes.entries[slot].gpus.count else 0
+        return [*(total - used[slot] for total, used in amounts), gpus]
 
     def may_end(self, row: int, waiting_since_ms: int, is_reached: Callable[[int], bool]) -> bool:
         """Return whether the batch attempt in `row` is expected to end soon enough for a starving job to wait for it.

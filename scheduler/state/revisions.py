@@ -8,6 +8,9 @@ Placement rules read a `JobRecord`. So an allocation of an earlier revision is p
 read-only copy of the job's record with that revision's specification. The rules then need no cases for revisions. They
 treat the copy like another job, except where they compare job numbers. Kubernetes gets the same from one ReplicaSet for
 each revision, but its pods change their names.
+
+A replacement that has no place yet is planned while its old copy still runs. It has a record of its own, which
+`replaces`. Only the code that finds capacity sees that record, so nothing else takes the allocation for a pending one.
 """
 
 from __future__ import annotations
@@ -17,7 +20,9 @@ from itertools import chain
 
 import numpy as np
 from msgspec import Struct
+from msgspec.structs import replace
 
+from scheduler.model.types import GANG_MAX
 from scheduler.state.pages import Int64s
 from scheduler.state.tables.allocations import NONE, AttemptTable
 from scheduler.state.tables.jobs import JobRecord, JobTable
@@ -78,33 +83,62 @@ class AllocationRevisions(Struct, frozen=True):
         job = job.stored
         return self._record(job, self.of(job, ordinal)) if job.has_revisions else job
 
+    def planned(self, job: JobRecord, ordinal: int) -> JobRecord:
+        """Like `record`, but return the record of the replacements if the allocation has one that waits."""
+        return self.replacing(job.stored) if self._is_queued(job, ordinal) else self.record(job, ordinal)
+
+    def _is_queued(self, job: JobRecord, ordinal: int) -> bool:
+        if ordinal not in job.stored.rollout.queued or not job.stored.is_replica(ordinal):
+            return False
+        attempts, row = self.attempts, job.newest_row(ordinal)
+        if row == NONE:  # a gang's added members start with the others
+            return job.stored.spec.gang
+        return attempts.is_live(row) and not (attempts.stop_index[row] or attempts.lost_index[row])
+
+    def replacing(self, job: JobRecord) -> JobRecord:
+        """Return the record by which a stored job's replacements are planned while their old copies run."""
+        record = self.jobs.revision_record(job, job.revision_start, replaces=True)
+        record.pending = PendingAllocations()
+        record.pending.add_ready(ordinal for ordinal in job.rollout.queued if self._is_queued(job, ordinal))
+        # Preempting for only some copies of a `Recreate` would be in vain. A gang is planned all or none.
+        together = not job.spec.update.is_rolling and 1 < job.desired <= GANG_MAX and not job.is_pinned
+        if together != record.spec.gang:
+            record.spec = replace(record.spec, gang=together)
+        return record
+
     def waiting(self, job: JobRecord) -> list[JobRecord]:
         """Return the record of each revision with pending allocations, oldest first. That one has probably served."""
         if not job.has_revisions:
             return [job]
-        return [self._record(job, revision) for revision in self._pending_revisions(job)]
+        records = [self._record(job, revision) for revision in self._pending_revisions(job)]
+        if job.rollout.queued and len((replacing := self.replacing(job)).pending):
+            records.append(replacing)
+        return records
 
     def among(self, job: JobRecord, ordinals: Iterable[int]) -> Iterator[int]:
-        """Select the allocations that have the revision of a record."""
+        """Select the allocations that are `planned` by a record."""
         if not job.has_revisions:
             return iter(ordinals)
-        return (ordinal for ordinal in ordinals if self.of(job, ordinal) == job.revision_start)
+        alike = (ordinal for ordinal in ordinals if self._is_queued(job, ordinal) == job.replaces)
+        return alike if job.replaces else (one for one in alike if self.of(job, one) == job.revision_start)
 
     def grouped(self, job: JobRecord, ordinals: Iterable[int]) -> dict[JobRecord, list[int]]:
-        """Group allocations by their `record`."""
+        """Group allocations by the record by which they are `planned`."""
         groups: dict[int, list[int]] = {}
         for ordinal in ordinals:
-            groups.setdefault(self.of(job, ordinal), []).append(ordinal)
-        return {self._record(job, revision): group for revision, group in groups.items()}
+            groups.setdefault(NONE if self._is_queued(job, ordinal) else self.of(job, ordinal), []).append(ordinal)
+        return {self.planned(job, group[0]): group for group in groups.values()}
 
     def _pending_revisions(self, job: JobRecord) -> list[int]:
         pending = np.fromiter(chain(job.pending.ready(), job.pending.in_backoff()), dtype=np.int64)
+        if queued := [ordinal for ordinal in job.rollout.queued if self._is_queued(job, ordinal)]:
+            pending = np.setdiff1d(pending, queued)
         revisions: list[int] = np.unique(self.of_many(job, pending)).tolist()
         return revisions
 
     def _record(self, job: JobRecord, revision: int) -> JobRecord:
         is_gang = job.spec.gang or self.jobs.spec_of(job, revision).gang
-        if not is_gang or self._pending_revisions(job) in ([], [revision]):
+        if not is_gang or (not job.rollout.queued and self._pending_revisions(job) in ([], [revision])):
             return job if revision == job.revision_start else self.jobs.revision_record(job, revision)
         # A gang is placed as a whole, but members of the stable revision must not wait for those of a broken one.
         record = self.jobs.revision_record(job, revision)

@@ -58,6 +58,7 @@ from scheduler.model.types import (
     format_taint,
     restarts_of,
 )
+from scheduler.state.capacity import places
 from scheduler.state.pages import Int64s
 from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import IS_LIVE, LIVE_CODES, NONE, STATE_CODE, STATES, AttemptTable
@@ -327,7 +328,9 @@ def cluster_view(store: StateStore, absent: Sequence[str], owner: str = "") -> C
     return ClusterView(
         names=nodes.names,
         capacity=tuple(column.dense(count) for column in nodes.allocatable),
-        used=tuple(column.dense(count) for column in nodes.allocated),
+        used=tuple(
+            live.dense(count) + held.dense(count) for live, held in zip(nodes.allocated, nodes.held, strict=True)
+        ),
         resources=capacities.resources,
         generations=capacities.generations,
         ready=columns["ready"].dense(count).astype(bool),
@@ -633,7 +636,7 @@ def _rules(rules: PlacementRules) -> JobRules:
 
 def node(store: StateStore, slot: int) -> NodeSummary:
     """Summarize a node, without its allocations. The state does not know its session, so it has none here."""
-    entry = store.nodes.entries[slot]
+    entry, held = store.nodes.entries[slot], store.nodes.held_on(slot)
     return NodeSummary(
         id=entry.node,
         state=entry.display_state,
@@ -649,6 +652,7 @@ def node(store: StateStore, slot: int) -> NodeSummary:
         capacity=capacity_fields(entry.capacity),
         offered=capacity_fields(store.nodes.offered(entry)),
         allocated=capacity_fields(store.nodes.used(slot)),
+        held=capacity_fields(held) if any(vector(held, store.nodes.capacities.resources)) else None,
         overallocated=store.nodes.overallocated(slot),
         gpus=gpus(store, slot),
         exclusive_cpus=exclusive_cpus(store, slot),
@@ -685,14 +689,15 @@ def cluster_capacity(store: StateStore) -> Amounts:
 
 def namespace(store: StateStore, name: str, total: Amounts) -> NamespaceSummary:
     """Describe a namespace's quotas, usage, shares of the limits and dominant share of the `total` capacity."""
-    row, taken = store.namespaces.get(name), store.namespaces.usage.of(name)
+    row, taken, held = store.namespaces.get(name), store.namespaces.usage.of(name), store.placeholders.held_quota(name)
     stored = {**store.usage.of(name), "host-ports": max(store.dynamic_ports.held_by(name).values(), default=0)}
     return NamespaceSummary(
         namespace=name,
         weight=row.weight,
         minimum_isolation=row.minimum_isolation,
         quota=format_amounts(row.quota),
-        used=format_amounts(taken),
+        used=format_amounts(places.minus(taken, held)),
+        held=format_amounts(held),
         share_percent=round(100 * dominant_share(taken, total, 1) / UNIT, 1),
         limits={
             limit: LimitShare(used=stored.get(limit, 0), share=store.namespaces.share(name, limit)) for limit in LIMITS
@@ -747,7 +752,7 @@ def node_head(store: StateStore, slot: int, now_ms: int) -> NodeResponse:
     ordered = np.sort(rows[store.attempts.stop_index.gather(rows) != 0])[:NODE_STOPS_MAX]
     orders = [*(instruction_for(store, row) for row in ordered.tolist()), *recorded_stops(store, slot)]
     stops = [order for order in orders if isinstance(order, StopOrder)][:NODE_STOPS_MAX]
-    ports = sorted(port for port, holders in store.nodes.port_holders.items() if slot in holders)
+    ports = sorted(port for port, holders in store.nodes.port_holders.items() if holders.get(slot, NONE) != NONE)
     displaced_jobs, tied = displaced(store, slot, now_ms) if slot in store.nodes.draining else (None, None)
     return NodeResponse(
         **{name: getattr(summary, name) for name in NodeFields.__struct_fields__},

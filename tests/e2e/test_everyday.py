@@ -119,6 +119,22 @@ def test_restarted_service_keeps_its_quota_from_a_waiting_job(cluster: CliCluste
         cluster.json("stop", f"full/{name}")
 
 
+def test_update_reserves_its_growth_before_it_stops_the_old_copy(cluster: CliCluster) -> None:
+    def sized(name: str, cpu: str) -> dict[str, Any]:
+        return {"name": name, "namespace": "tight", **IDLE, "resources": {"requests": {"cpu": cpu}}}
+
+    slow = {"command": ["/bin/sh", "-c", "trap '' TERM; sleep 600"], "terminationGracePeriodSeconds": 4}
+    cluster.json("namespace", "set", "tight", "cpu=30m")
+    submit(cluster, sized("api", "10m") | slow, "--wait")
+    submit(cluster, sized("api", "30m"), "--no-wait")
+    submit(cluster, sized("later", "10m"), "--no-wait")
+    until(lambda: cluster.json("namespace", "show", "tight")["held"] == {"cpu": "20m"})
+    until(lambda: attempts(cluster, "tight/api") == [("running", 2)])
+    assert cluster.json("job", "show", "tight/later")["counts"]["running"] == 0
+    for name in ("later", "api"):
+        cluster.json("stop", f"tight/{name}")
+
+
 def test_batch_jobs_keep_to_their_parallelism_and_end_as_a_whole(cluster: CliCluster) -> None:
     def batch(name: str, script: str, **fields: Any) -> str:
         return json.dumps({"name": name, "kind": "batch", "command": ["/bin/sh", "-c", script], **fields})

@@ -118,7 +118,7 @@ class _SpareCapacity:
             del self._peaks[node]  # the holder may now have to wait for work on spare capacity too
 
     def _needs_spare_capacity(self, bind: Event, holder: str) -> bool:
-        """Return whether a placement has no other right to a reserved node, such as backfilling or a restart hold."""
+        """Return whether a placement has no other right to a reserved node, such as backfilling or a placeholder."""
         job = self._jobs.get(bind.text("job"))
         if job is None or bind.text("job") in self._may_hold or any(map(job.has, ("estimate_ms", "available"))):
             return False

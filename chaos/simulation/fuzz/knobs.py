@@ -64,18 +64,13 @@ KNOBS: Final = (
     # With production's value, a leader would give up its shard only after the faults.
     Knob("scheduler.controllers.shards", "STABLE_LEADER_S", (1.0, 4.0), always=True),
 )
-HOLD_CAPS: Final = (
-    Knob("scheduler.state.restart_holds", "UNTIED_MAX", (2, 4)),
-    Knob("scheduler.state.restart_holds", "UPDATED_MAX", (2, 4)),
-    Knob("scheduler.state.restart_holds", "FIRST_HOLDS", (1,)),
-    Knob("scheduler.state.shared_places", "NODES_MAX", (2,)),
-)
-"""Beyond these limits, a job's restart holds are added up by node, and then its places are not kept at all."""
+HOLD_CAPS: Final = (Knob("scheduler.state.capacity.retention", "OWNERS_MAX", (1, 3), always=True),)
+"""Beyond this limit, a job's placeholders are added up by node, and no longer repel other workloads."""
 LARGE_CLUSTER: Final = (
-    # Beyond these limits, planners avoid evaluating the holds.
-    Knob("scheduler.planner.large_updates", "SMALL_JOB_MAX", (0, 2), always=True),
-    Knob("scheduler.planner.large_updates", "CYCLES_MAX", (1,)),
-    Knob("scheduler.planner.new_job", "EVALUATED_NODES_MAX", (0,), always=True),
+    # Beyond these limits, planners are lent only some placeholders, and an update reserves places in several steps.
+    Knob("scheduler.state.capacity.placeholders", "LENT_MAX", (2,)),
+    Knob("scheduler.state.capacity.replacements", "STEP_MAX", (1, 2), always=True),
+    Knob("scheduler.state.capacity.replacements", "FAILED_SEARCHES_MAX", (1,)),
     Knob("scheduler.planner.system_claims", "NODES_PER_REFRESH", (1,)),
     # Beyond these, sessions move only to balance the replicas, and a stopping replica hands its sessions over.
     Knob("scheduler.sessions.redirect", "LARGE_SHARE", (0,)),

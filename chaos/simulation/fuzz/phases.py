@@ -21,6 +21,7 @@ from chaos.simulation.fuzz.faults import step_on
 from chaos.simulation.fuzz.oracles import convergence
 from chaos.simulation.fuzz.oracles.affinity import affinity_model
 from chaos.simulation.fuzz.oracles.catalogs import CatalogOracle
+from chaos.simulation.fuzz.oracles.holds import check_placeholders
 from chaos.simulation.fuzz.oracles.node_fit import check_alignment
 from chaos.simulation.fuzz.oracles.placement import check_placement
 from chaos.simulation.fuzz.oracles.progress import check_progress
@@ -253,6 +254,7 @@ class Phases:
             lambda: convergence.check_sessions([*views, *cluster.views(left)], agents),
             lambda: convergence.check_acknowledged_writes(state, self._clients.acknowledged, self._clients.job_files()),
             lambda: convergence.check_no_transient_attempts(state, agents),
+            lambda: check_placeholders(state.store),
             lambda: check_placement(state, agents, cluster.wall_ms(), self._affinity),
             lambda: convergence.check_lost_nodes(state),
             lambda: convergence.check_replicas_equal(views),

@@ -11,7 +11,7 @@ from chaos.simulation.mutations.registry import mutation
 from scheduler.model.commands import Placement
 from scheduler.model.types import ResolvedJob
 from scheduler.state.apply.jobs import deployment
-from scheduler.state.restart_holds import RestartHolds
+from scheduler.state.capacity.retention import Retention
 from scheduler.state.results import Change
 from scheduler.state.store import StateStore
 from scheduler.state.tables.jobs import JobRecord
@@ -33,13 +33,22 @@ def always_revise(store: StateStore, job: JobRecord, spec: ResolvedJob, index: i
 
 @mutation(
     "place-not-inherited",
-    replaces="scheduler.state.restart_holds:RestartHolds.keep",
+    replaces="scheduler.state.capacity.retention:Retention.before_end",
     checker="no-needless-disruption",
     lesson="on a full cluster, a waiting job takes what an update has freed, and the service stays down",
 )
-def keep_nothing(self: RestartHolds, job: JobRecord, row: int) -> bool:
-    """Hold nothing for the replacement of an attempt."""
-    return False
+def keep_nothing(self: Retention, row: int) -> None:
+    """Keep nothing for the replacement of an attempt."""
+
+
+@mutation(
+    "growth-not-reserved",
+    replaces="scheduler.state.capacity.replacements:reserve",
+    checker="no-needless-disruption",
+    lesson="an update that fitted when it stopped the old copy is overtaken by a later job, and the service stays down",
+)
+def reserve_nothing(store: StateStore, job: JobRecord, found: object, stopped: object, now_ms: int) -> None:
+    """Stop a copy if its replacement fits now, without reserving what it needs beyond the old place."""
 
 
 @mutation(

@@ -6,9 +6,9 @@ import numpy as np
 from msgspec.structs import replace
 
 from chaos.simulation.mutations.registry import mutation
-from scheduler.engine.rules.selectors import Mask
 from scheduler.model.rollout import Fleet, Step
 from scheduler.state.apply.jobs.deployment import SilentMs, _fleet
+from scheduler.state.capacity.replacements import Found
 from scheduler.state.pages import Int64s
 from scheduler.state.revisions import AllocationRevisions
 from scheduler.state.store import StateStore
@@ -94,10 +94,10 @@ def track_nothing(self: object, job: JobRecord) -> None:
 
 @mutation(
     "stops-without-a-place",
-    replaces="scheduler.state.apply.jobs.replacements:waiting",
+    replaces="scheduler.state.capacity.replacements:find",
     checker="stop-needs-place",
     lesson="a copy that is stopped for a replacement which fits nowhere never returns",
 )
-def nothing_waits(store: StateStore, job: JobRecord, ordinals: Int64s) -> Mask:
+def nothing_waits(store: StateStore, job: JobRecord, chosen: Int64s, others: Int64s, now_ms: int) -> Found:
     """Replace an allocation without asking whether its replacement can be placed."""
-    return np.zeros(len(ordinals), dtype=bool)
+    return Found(chosen)

@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from chaos.simulation.mutations.registry import mutation
 from cluster.sharding import Ring, position
-from scheduler.engine.rules.resources import Amounts, port_key
+from scheduler.engine.rules.resources import port_key
 from scheduler.fsm import FSM
 from scheduler.model.applications import Member
 from scheduler.model.commands import AllocationStatus, Command, Placement, ReleaseLock
@@ -25,13 +25,15 @@ from scheduler.model.volumes import AssignedVolume, VolumeState
 from scheduler.replication.versions import VersionGate
 from scheduler.state.apply.nodes.attributes import _eviction_deadlines
 from scheduler.state.apply.placement import reservation
-from scheduler.state.apply.placement.plan_apply import check_job
+from scheduler.state.apply.placement.checks import check_job
 from scheduler.state.apply.placement.preemption import Rejection
-from scheduler.state.claim_quota import ClaimQuota
-from scheduler.state.claims import Claim
-from scheduler.state.holds import Holds, Reservation, RestartHold
+from scheduler.state.capacity.free import Claim
+from scheduler.state.capacity.holds import Reservation
+from scheduler.state.capacity.placeholders import Placeholder, Placeholders
+from scheduler.state.capacity.places import Charge
+from scheduler.state.capacity.precedence import Precedence
+from scheduler.state.capacity.retention import Retention
 from scheduler.state.pages import Int64s
-from scheduler.state.restart_holds import RestartHolds
 from scheduler.state.results import JobResult, LockResult, Result
 from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import IS_STOPPABLE, NONE, RUNNING_CODE, AttemptTable
@@ -42,6 +44,7 @@ from scheduler.state.tables.services import DynamicPorts, ServiceTable
 from scheduler.state.tables.volumes import Claims, VolumeTable
 
 _apply = FSM._apply
+_charge_of = Placeholders.charge_of
 _order_stop_rows = StateStore.order_stop_rows
 _order_stops = StateStore.order_stops
 _note_started = StateStore.note_started
@@ -50,12 +53,12 @@ _inherit_from = StateStore._inherit_from
 
 @mutation(
     "plan-not-rechecked",
-    replaces="scheduler.state.apply.placement.plan_apply:check_node",
+    replaces="scheduler.state.apply.placement.checks:check_capacity",
     checker="capacity",
     lesson="plans are made on stale state; only the check at commit stops nodes from being over-allocated",
 )
 def capacity_unchecked(
-    store: StateStore, job: JobRecord, ordinal: int, placement: Placement, others: int | None = 0
+    store: StateStore, job: JobRecord, ordinal: int, placement: Placement, now_ms: int = 0, others: int = 0
 ) -> Rejection | None:
     """Commit a placement without rechecking the node's capacity."""
     known = placement.node in store.nodes.slot_of
@@ -91,29 +94,30 @@ def any_job_takes_over(self: reservation.ReservationPass, current: Sequence[Rese
 
 @mutation(
     "spare-capacity-overused",
-    replaces="scheduler.state.holds:Holds.reserved_claims",
+    replaces="scheduler.state.capacity.precedence:Precedence.reserved_claims",
     checker="no-starvation",
     lesson="if small jobs take free capacity that a reservation will need, the large job waits for them too",
 )
-def everything_is_spare(self: Holds, reservation: Reservation, slot: int, count: int) -> list[Claim]:
+def everything_is_spare(self: Precedence, reservation: Reservation, slot: int, count: int) -> list[Claim]:
     """Treat all free capacity of a reserved node as spare."""
     return []
 
 
 @mutation(
     "reservation-ignores-held-quota",
-    replaces="scheduler.state.claim_quota:ClaimQuota.held_by_others",
+    replaces="scheduler.state.capacity.placeholders:Placeholders.has_quota",
     checker="placeable",
     lesson="a job that waits for a replacement's quota reserves the node that the replacement needs, so neither starts",
 )
-def no_quota_held(self: ClaimQuota, job: JobRecord, own: RestartHold | None) -> Amounts:
+def no_quota_held(self: Placeholders, job: JobRecord, ordinals: Sequence[int]) -> bool:
     """Let a job reserve nodes although its quota is held for another."""
-    return {}
+    held = {name: -amount for name, amount in self.held_quota(job.namespace).items()}
+    return not self._namespaces.shortfalls(job.namespace, job.usage, len(ordinals), held=held)
 
 
 @mutation(
     "system-job-overtaken",
-    replaces="scheduler.state.apply.placement.system_claims:claims_on",
+    replaces="scheduler.state.capacity.system_claims:claims_on",
     checker="system-job-first",
     lesson="another replica fills a new node from its own queue, and the node runs without its log shipper",
 )
@@ -124,24 +128,34 @@ def nothing_claimed(store: StateStore, slot: int, now_ms: int, may_run: object) 
 
 @mutation(
     "bookings-ignored",
-    replaces="scheduler.state.holds:Holds.booked_against",
+    replaces="scheduler.state.capacity.precedence:Precedence.booked_against",
     checker="booking-respected",
     lesson="capacity that is booked for a deadline looks free; work that takes it and does not end makes that job late",
 )
-def nothing_booked(self: Holds, job: JobRecord, slot: int, now_ms: int, select: object) -> list[Claim]:
+def nothing_booked(self: Precedence, job: JobRecord, slot: int, now_ms: int, select: object) -> list[Claim]:
     """Let any job take booked capacity."""
     return []
 
 
 @mutation(
-    "restart-holds-ignored",
-    replaces="scheduler.state.restart_holds:RestartHolds.on",
+    "placeholders-not-charged",
+    replaces="scheduler.state.capacity.placeholders:Placeholders.charge_of",
     checker="place-kept",
     lesson="capacity looks free between two attempts; a job that takes it keeps a database from its volume for good",
 )
-def nothing_held(self: RestartHolds, slot: int) -> list[RestartHold]:
+def nothing_held(self: Placeholders, placeholder: Placeholder) -> Charge:
     """Let any job take an allocation's capacity between two of its attempts."""
-    return []
+    return replace(_charge_of(self, placeholder), place={})
+
+
+@mutation(
+    "placeholders-never-trimmed",
+    replaces="scheduler.state.capacity.retention:Retention._trim",
+    checker="core-recovery",
+    lesson="capacity that stays charged after a scale-down is lost to every other job",
+)
+def keep_everything(self: Retention, job: JobRecord) -> None:
+    """Keep a job's placeholders whatever it needs."""
 
 
 @mutation(
@@ -226,11 +240,11 @@ def last_subnet_again(self: Subnets, network: ClusterNetwork) -> int | None:
 
 @mutation(
     "quota-not-rechecked",
-    replaces="scheduler.state.apply.placement.plan_apply:check_quota",
+    replaces="scheduler.state.apply.placement.checks:check_quota",
     checker="quota",
     lesson="two replicas can both plan to use the rest of a quota, so it must be rechecked at commit",
 )
-def quota_unchecked(store: StateStore, job: JobRecord, ordinal: int) -> Rejection | None:
+def quota_unchecked(store: StateStore, job: JobRecord, *ordinals: int) -> Rejection | None:
     """Commit a placement without rechecking the quota."""
     return None
 
@@ -248,7 +262,7 @@ def always_room(store: StateStore, index: int, specs: object, *, restarts: bool 
 
 @mutation(
     "volumes-not-rechecked",
-    replaces="scheduler.state.apply.placement.plan_apply:check_volumes",
+    replaces="scheduler.state.apply.placement.checks:check_volumes",
     checker="local-volumes",
     lesson="two jobs can both be planned while a volume is free, so its node and writer must be rechecked at commit",
 )

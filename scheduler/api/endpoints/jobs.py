@@ -49,7 +49,7 @@ from scheduler.explain.dry_run import dry_run
 from scheduler.explain.merges import losing_spec, lost_edit, merge_history
 from scheduler.explain.placement import (
     check_feasible,
-    describe_placeless,
+    describe_waiting_replacements,
     explain,
     has_no_nodes_yet,
     is_held_back,
@@ -212,7 +212,8 @@ class JobHandlers:
         """Name the allocations that the job's rollout cannot replace. They may go on with an old image or secret."""
         state = self._services.state
         with suppress(JobError):  # the write has succeeded, and the leader will quarantine the job
-            if (job := state.store.jobs.get(key)) is not None and (why := describe_placeless(state, job)):
+            job = state.store.jobs.get(key)
+            if job is not None and (why := describe_waiting_replacements(state, job, self._services.wall_ms())):
                 return (hide_others(call.caller, state.store, why, prose=True),)
         return ()
 
@@ -511,7 +512,8 @@ class JobHandlers:
             if current is None:
                 return ""
             held = describe_drain(state.store, current) or describe_progress(state.store, current)
-            whys = held, describe_restarting(state.store, current), describe_placeless(state, current)
+            waiting = describe_waiting_replacements(state, current, self._services.wall_ms())
+            whys = held, describe_restarting(state.store, current), waiting
             return "; ".join(filter(None, whys))
         disconnected = await self._services.disconnected_nodes()
         try:

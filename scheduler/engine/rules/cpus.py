@@ -152,6 +152,10 @@ class CpuCapacity:
         self.mark_allocated(slot, picked)
         return tuple(sorted(picked))
 
+    def is_free(self, slot: int, cpu: int) -> bool:
+        """Return whether a node offers a CPU as exclusive, and it is not allocated."""
+        return slot in self.pools and cpu in self.pools[slot].numa_of and cpu not in self._held.get(slot, ())
+
     def mark_allocated(self, slot: int, cpus: Sequence[int]) -> None:
         """Mark an existing assignment as allocated."""
         self._held.setdefault(slot, {}).update(dict.fromkeys(cpus))

@@ -144,6 +144,8 @@ class CountQuery(Struct, frozen=True):
     weigh: Weigh
     index_keys: Sequence[Hashable] | None = None
     """Only groups with one of these index keys can count. None means any group."""
+    counts_held: bool = False
+    """Whether places that are held for workloads count too. They do for rules that repel, but attract nothing."""
 
 
 class DomainCounter:
@@ -200,6 +202,8 @@ class WorkloadIndex:
         """Target -> topology key -> number of groups with such a term."""
         self._hypothetical: dict[str, dict[int, int]] = {}
         """Hypothetical workloads, which the groups do not count: job -> slot -> number."""
+        self._held: dict[str, NodeCounts] = {}
+        """By job, the places that are held for its workloads."""
         self._counters: dict[Hashable, DomainCounter] = {}
         self._cells = 0
         self._counters_by_job: dict[str, list[tuple[DomainCounter, int]]] = {}
@@ -223,11 +227,11 @@ class WorkloadIndex:
             self._groups[job] = group
             return False
         if old is not None:
-            if old.counts:  # its workloads were counted under the old labels and rules
+            if old.counts or job in self._held:  # its workloads were counted under the old labels and rules
                 self._drop_counters()
             self.drop(job)
         self._groups[job] = group
-        if group.counts:
+        if group.counts or job in self._held:
             self._active[job] = None
         for key in group.index_keys():
             self._jobs_by_key.setdefault(key, {})[job] = None
@@ -288,7 +292,7 @@ class WorkloadIndex:
         self._active[job] = None
 
     def _has_workloads(self, job: str) -> bool:
-        return bool(self._groups[job].counts) or job in self._hypothetical
+        return bool(self._groups[job].counts) or job in self._hypothetical or job in self._held
 
     def counters_of(self, job: str) -> Sequence[tuple[DomainCounter, int]]:
         """Return (counter, weight) for each counter that the job's workloads count in."""
@@ -327,6 +331,16 @@ class WorkloadIndex:
             if not hypothetical:
                 del self._hypothetical[job]
         self.record_change(job, (slot,), number)
+
+    def hold(self, job: str, slot: int, number: int) -> None:
+        """Count places that are held for a job's workloads on a node. `number` may be negative."""
+        held = self._held.setdefault(job, NodeCounts())
+        held.add(slot, number)
+        if not held:
+            del self._held[job]
+        for counter, weight in self.counters_of(job) if self._counters else ():
+            counter.add(slot, number * weight * counter.query.counts_held)
+        self.record_change(job, ())
 
     @contextmanager
     def without(self, job: str, slot: int) -> Iterator[None]:
@@ -370,7 +384,8 @@ class WorkloadIndex:
             self._counters_by_key.setdefault(key, []).append(counter)
         for job in self._candidate_jobs(query):
             if weight := query.weigh(self._groups[job]):
-                for counts in (self._groups[job].counts, self._hypothetical.get(job, {})):
+                held: Mapping[int, int] = self._held.get(job, {}) if query.counts_held else {}
+                for counts in (self._groups[job].counts, self._hypothetical.get(job, {}), held):
                     for slot, number in counts.items():
                         counter.add(slot, weight * number)
                 if job in self._counters_by_job:

@@ -146,9 +146,8 @@ def anti_affinity_filters(new: IncomingWorkload, context: AffinityContext) -> li
     """Return the filters of the incoming workload's required anti-affinity."""
     found = []
     for number, term in enumerate(new.rules.required_anti):
-        query = CountQuery(
-            ("apart", id(new), number), new, _weigh_matches(term, new, context.namespaces), _index_keys(term, new)
-        )
+        weigh = _weigh_matches(term, new, context.namespaces)
+        query = CountQuery(("apart", id(new), number), new, weigh, _index_keys(term, new), counts_held=True)
         found.append(_empty_domains(query, term.topology_key, context))
     return found
 
@@ -158,9 +157,8 @@ def existing_anti_affinity_filters(new: IncomingWorkload, context: AffinityConte
     found = []
     for key in _topologies_of_others("repels", new, context):
         index_keys = [(target, key) for target in targets_for("repels", new.namespace, new.labels)]
-        query = CountQuery(
-            ("opposed", id(new), key), new, _weigh_anti_affinity(new, key, context.namespaces), index_keys
-        )
+        weigh = _weigh_anti_affinity(new, key, context.namespaces)
+        query = CountQuery(("opposed", id(new), key), new, weigh, index_keys, counts_held=True)
         found.append(_empty_domains(query, key, context))
     return found
 

@@ -179,4 +179,5 @@ def _query(kind: str, constraint: SpreadConstraint, namespace: str, nodes: Sprea
         nodes.rules,
         lambda group: int(group.namespace == namespace and selects(constraint, group.labels)),
         required_labels(constraint.label_selector) or [namespace_key(namespace)],
+        counts_held=True,
     )

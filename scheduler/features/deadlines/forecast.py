@@ -32,10 +32,9 @@ from scheduler.model.types import DEADLINE_REPLICAS_MAX, ResolvedJob
 from scheduler.model.units import format_duration
 from scheduler.state.apply.jobs.deployment import still_awaited
 from scheduler.state.blame import WorkingOn
-from scheduler.state.claim_quota import ClaimQuota
+from scheduler.state.capacity.holds import BookedNode
 from scheduler.state.estimates import NEVER
 from scheduler.state.evaluations import due_ms
-from scheduler.state.holds import BookedNode
 from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import NONE
 from scheduler.state.tables.jobs import JobRecord
@@ -85,7 +84,6 @@ class Forecaster:
         self._store = store
         self._table = store.feature(DeadlineTable)
         self._now_ms = now_ms
-        self._quota = ClaimQuota(store)
 
     @cached_property
     def _timeline(self) -> Timeline:
@@ -267,7 +265,7 @@ class Forecaster:
     def _is_over_quota(self, demand: Demand) -> bool:
         job = demand.job
         together = demand.count if job.spec.gang else 1
-        held = self._quota.held_against(job)
+        held = self._store.placeholders.quota_balance(job, self._store.placeholders.owners(job)[:together])
         return bool(demand.count and self._store.namespaces.shortfalls(job.namespace, job.usage, together, held=held))
 
     def _judged(self, demand: Demand, finish_ms: int, nodes: tuple[BookedNode, ...] = ()) -> Booking:

@@ -32,7 +32,7 @@ from scheduler.model.types import NO_CRON, ResolvedJob
 from scheduler.model.units import format_time
 from scheduler.state.apply.placement.reservation import bookings_in_the_way
 from scheduler.state.blame import WorkingOn
-from scheduler.state.holds import NOMINATED
+from scheduler.state.capacity.holds import NOMINATED
 from scheduler.state.results import Change, JobResult
 from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import NONE

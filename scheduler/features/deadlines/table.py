@@ -10,8 +10,8 @@ from msgspec.structs import replace
 from scheduler.model.lifecycle import LIVE
 from scheduler.model.types import AllocationState, ResolvedJob
 from scheduler.state.blame import WorkingOn
+from scheduler.state.capacity.holds import BookedNode
 from scheduler.state.estimates import NEVER
-from scheduler.state.holds import BookedNode
 from scheduler.state.hooks import FeatureState
 from scheduler.state.pages import Objects, Section
 from scheduler.state.store import StateStore

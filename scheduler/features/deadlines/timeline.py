@@ -23,8 +23,8 @@ from msgspec.structs import replace
 from scheduler.engine import filters
 from scheduler.features.deadlines.table import DeadlineTable
 from scheduler.state.blame import WorkingOn
+from scheduler.state.capacity.holds import BookedNode
 from scheduler.state.estimates import NEVER
-from scheduler.state.holds import BookedNode
 from scheduler.state.pages import Int64s
 from scheduler.state.store import StateStore
 from scheduler.state.tables.jobs import JobRecord

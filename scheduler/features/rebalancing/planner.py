@@ -601,11 +601,11 @@ def _make_room(nodes: _Pool, source: int, job: JobRecord, ordinal: int) -> bool:
     candidates = [
         attempt for attempt in nodes.movable(source, by_load=False) if attempt.job.spec.priority <= job.spec.priority
     ]
-    candidates = nodes.page([attempt for attempt in candidates if attempt.job is not job], NODES_MAX)
-    while _shortfall(nodes, source, job) > 0:
+    candidates = nodes.page([attempt for attempt in candidates if attempt.job is not job.stored], NODES_MAX)
+    while _shortfall(nodes, source, job, ordinal) > 0:
         if nodes.is_full:
             return False
-        for attempt in _helpful(nodes, source, job, candidates):
+        for attempt in _helpful(nodes, source, job, ordinal, candidates):
             candidates.remove(attempt)
             if (target := nodes.choose(attempt, nodes.targets(attempt, by_load=False), nodes.room())) is not None:
                 nodes.add(attempt, target, reason)
@@ -616,10 +616,11 @@ def _make_room(nodes: _Pool, source: int, job: JobRecord, ordinal: int) -> bool:
     return bool(rows) and rebalancing.check_beneficiary(nodes.store, job, ordinal, source, rows) is None
 
 
-def _helpful(nodes: _Pool, source: int, job: JobRecord, candidates: list[_Running]) -> Iterator[_Running]:
+def _helpful(nodes: _Pool, source: int, job: JobRecord, ordinal: int, candidates: list[_Running]) -> Iterator[_Running]:
     """Yield the attempts whose move lowers the shortfall. Among equals: lower priority, replicated, smaller."""
-    now = _shortfall(nodes, source, job)
-    ranked = [(_shortfall(nodes, source, job, attempt), attempt) for attempt in candidates if nodes.can_join(attempt)]
+    now = _shortfall(nodes, source, job, ordinal)
+    movable = filter(nodes.can_join, candidates)
+    ranked = [(_shortfall(nodes, source, job, ordinal, attempt), attempt) for attempt in movable]
 
     def disruption(other: JobRecord) -> tuple[int, ...]:
         spec = other.spec
@@ -629,7 +630,7 @@ def _helpful(nodes: _Pool, source: int, job: JobRecord, candidates: list[_Runnin
     return (attempt for after, attempt in ranked if after < now)
 
 
-def _shortfall(nodes: _Pool, source: int, job: JobRecord, *also: _Running) -> float:
+def _shortfall(nodes: _Pool, source: int, job: JobRecord, ordinal: int, *also: _Running) -> float:
     """Return the sum of the shares of the job's requests that a node lacks once the planned moves and `also` left."""
     store, gone = nodes.store, [*(step.running for step in nodes.steps), *also]
     nodes.work += 10 + 5 * len(gone)
@@ -638,10 +639,9 @@ def _shortfall(nodes: _Pool, source: int, job: JobRecord, *also: _Running) -> fl
         *(store.nodes.vector(store.attempts.need(attempt.row)) for attempt in gone),
     )
     free = map(sum, zip(*amounts, strict=True))
-    total = sum(
-        max(0, need - left) / need for need, left in zip(store.nodes.vector(job.need), free, strict=True) if need
-    )
-    if wanted := job.spec.gpu_thousandths:
+    claim = store.precedence.claim_beyond_own(job, ordinal, source)
+    total = sum(max(0, need - left) / need for need, left in zip(claim.amounts, free, strict=True) if need)
+    if wanted := claim.gpu_thousandths:
         devices = np.array(store.nodes.gpus.free_of(source))
         for attempt in gone:
             if (held := store.attempts.gpus.get(attempt.row)) is not None:

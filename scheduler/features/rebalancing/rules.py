@@ -14,7 +14,13 @@ from scheduler.model.features.rebalancing import Strategy
 from scheduler.model.migration import Move, Phase
 from scheduler.model.types import ALL_POOLS, RestartPolicy
 from scheduler.state.apply.placement import migrations
-from scheduler.state.apply.placement.plan_apply import check_constraints, check_job, check_node, check_quota
+from scheduler.state.apply.placement.checks import (
+    check_constraints,
+    check_job,
+    check_node,
+    check_quota,
+    with_placeholders,
+)
 from scheduler.state.apply.placement.preemption import Rejection, check_capacity
 from scheduler.state.blame import WorkingOn
 from scheduler.state.evaluations import next_attempt
@@ -116,7 +122,7 @@ class RoundPolicy(MovePolicy):
         """Give up a round that has lost its purpose."""
         if batch.purpose not in self._store.pools.row(batch.scope).rebalance.strategies:
             return Obstacle(Reaction.FAIL, "rebalancing-off", f"{batch.purpose} was turned off")
-        job, ordinal = self._store.locate(batch.beneficiary)
+        job, ordinal = self._store.locate_revision(batch.beneficiary)
         if batch.beneficiary and (job is None or ordinal not in job.pending):
             return Obstacle(Reaction.FAIL, "round-outdated", f"{batch.beneficiary} is no longer pending")
         return None
@@ -202,7 +208,7 @@ def check_beneficiary(
     """Check that a pending allocation fits on a node once these attempts have left, and that it may displace them."""
     if any(store.attempts.priority[row] > job.spec.priority for row in rows):
         return "may-not-move", f"nothing of a higher priority is moved for {job.id}"
-    if any(holder is job for holder, _ in store.holds.nominations()):
+    if any(holder is job for holder, _ in store.precedence.nominations()):
         return "already-nominated", f"{job.id} is already nominated to a node"
     entry, leaving = (
         store.nodes.entries[slot],
@@ -210,12 +216,16 @@ def check_beneficiary(
     )
     attempt = next_attempt(job, store.attempts, ordinal)
     placement = Placement(job.allocation(ordinal), attempt, job.version, entry.node, entry.generation, leaving)
+
+    def check_room() -> Rejection | None:
+        lacking = check_capacity(store, job, ordinal, placement, store.command_time_ms)
+        return lacking or check_constraints(store, job, entry.node)
+
     return (
         check_job(store, job, ordinal, placement)
         or check_quota(store, job, ordinal)
-        or check_node(store, job, ordinal, placement, None)
-        or check_capacity(store, job, ordinal, placement, 0)
-        or check_constraints(store, job, placement.node)
+        or check_node(store, job, placement)
+        or with_placeholders(store, job, ordinal, entry.node, check_room)
     )
 
 

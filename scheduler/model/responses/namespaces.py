@@ -21,6 +21,7 @@ class NamespaceSummary(Struct, frozen=True, kw_only=True):
     Attributes:
         weight: The fair-share weight.
         quota, used: Quantities by resource, such as ``{"memory": "2Gi"}``.
+        held: What counts towards the quota besides `used`, because it is kept for allocations that are about to start.
         share_percent: The dominant share of the cluster's capacity.
     """
 
@@ -29,6 +30,7 @@ class NamespaceSummary(Struct, frozen=True, kw_only=True):
     minimum_isolation: Isolation
     quota: dict[str, str]
     used: dict[str, str]
+    held: dict[str, str] = {}
     share_percent: float
     limits: dict[str, LimitShare]
 

@@ -89,6 +89,7 @@ class NodeFields(Struct, frozen=True, kw_only=True, omit_defaults=True):
     capacity: dict[str, int]
     offered: dict[str, int]
     allocated: dict[str, int]
+    held: dict[str, int] | None = None
     overallocated: list[str]
     gpus: GpuAvailability | None = None
     exclusive_cpus: ExclusiveCpus | None = None
@@ -117,6 +118,7 @@ class NodeSummary(NodeFields, frozen=True, kw_only=True, omit_defaults=True):
         capacity: The node's size by resource: ``cpu_millicores``, ``memory_bytes``, ``pids``, ``storage_bytes`` and any
             extended resources.
         offered: The capacity after overcommit.
+        held: What is kept, besides `allocated`, for allocations that are about to start. Absent if that is nothing.
         overallocated: The resources of which more is allocated than offered.
         allocations: The number of live attempts, of which `ready` are ready.
         session: The replica to which the node's agent is connected.

@@ -129,6 +129,7 @@ def _set_back(store: StateStore, by_ms: int, now_ms: int) -> None:
             moved_ms = move(migration.began_ms) - migration.began_ms
             began_ms, deadline_ms = migration.began_ms + moved_ms, migration.deadline_ms + moved_ms
             store.migrations.put(replace(migration, began_ms=began_ms, deadline_ms=deadline_ms))
+    store.placeholders.clock_set_back(move)
     store.holds.end_reservations()  # the controller chooses them again
     store.holds.cooldowns = {}
     for number, _ in list(store.holds.expiry_ms.items()):

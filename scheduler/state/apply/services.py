@@ -48,7 +48,7 @@ def _node_port_holder(store: StateStore, service: str, port: tuple[int, str]) ->
     if (other := store.services.node_ports.get(port, service)) != service:
         return f"service {other}"
     key = port_key(*port)
-    jobs = [store.job_of(row).id for row in store.nodes.port_holders.get(key, {}).values()]
+    jobs = [store.job_of(row).id for row in store.nodes.port_holders.get(key, {}).values() if row >= 0]
     jobs += [job.id for job in store.jobs if key in job.ports and not job.stopped]
     return f"job {min(jobs)}" if jobs else ""
 

@@ -157,6 +157,8 @@ class RolloutProgress(Struct, frozen=True, gc=False, array_like=True):
     """Since when allocations of the new revision fail to run or to fit through its own fault, or 0."""
     on_trial: bool = False
     """A scale-down has removed new allocations that were unproven. See `scheduler.model.rollout.on_trial`."""
+    queued: tuple[int, ...] = ()
+    """The running copies that are next to be replaced, and whose replacements wait for a place like pending work."""
 
 
 class PeriodicRuns(Struct, frozen=True, gc=False, array_like=True):
@@ -309,6 +311,8 @@ class JobRecord(Struct, eq=False, gc=False):
     """During a rollout, the first version of each allocation's revision by ordinal, or 0 if it is not wanted."""
     source: JobRecord | None = None
     """For a revision record, the job's stored record. See `scheduler.state.revisions`."""
+    replaces: bool = False
+    """Whether this revision record plans replacements whose old copies still run. Those are its `pending` ones."""
 
     id: str = ""
     namespace: str = ""
@@ -570,8 +574,8 @@ class JobRecord(Struct, eq=False, gc=False):
 
 
 _REVISION_FIELDS: Final = (
-    "spec", "revision_start", "source", "need", "usage", "exclusive_cpus", "ports", "dynamic_ports", "fence",
-    "resource_fields", "policy", "incoming",
+    "spec", "revision_start", "source", "replaces", "need", "usage", "exclusive_cpus", "ports", "dynamic_ports",
+    "fence", "resource_fields", "policy", "incoming",
 )  # fmt: skip
 _SHARED_FIELDS: Final = tuple(name for name in JobRecord.__struct_fields__ if name not in _REVISION_FIELDS)
 """The fields that a revision record takes from the stored record."""
@@ -611,8 +615,8 @@ class JobTable:
         self.selections = Selections(self.workloads)
         self.revisions: Objects[tuple[Revision, ...]] = Objects(tuple[Revision, ...])
         """Earlier revisions by job number, oldest first."""
-        self._revision_records: dict[int, dict[int, JobRecord]] = {}
-        """By job number and revision. Holds and plans compare records by identity, so each is created only once."""
+        self._revision_records: dict[int, dict[tuple[int, bool], JobRecord]] = {}
+        """By job and revision. Holds and plans compare records by identity, so each is created only once."""
         self.quarantined: Objects[str] = Objects(str)
         """Reasons for quarantine, by job number."""
         self.gangs: dict[int, None] = {}
@@ -629,8 +633,6 @@ class JobTable:
         """The IDs of the jobs that wait for a dependency, by its ID."""
         self.rolling: dict[int, None] = {}
         """Numbers of the jobs with a rollout in progress, surge allocations or revisions that `OnDelete` keeps."""
-        self.placeless: dict[int, None] = {}
-        """Those of them whose last step found no places. It is not replicated, and only predicts the cost of a step."""
         self.timers: dict[int, int] = {}
         """`JobRecord.timer_ms` by job number, for the jobs that have one."""
         self.touched: dict[int, None] = {}
@@ -784,7 +786,11 @@ class JobTable:
         self.recharge(record)
         outgoing = self.outgoing_specs(record)
         earlier_labels = tuple(_labels_of(spec) for spec in outgoing if spec.rules.labels != record.spec.rules.labels)
-        if self.workloads.put(record.id, record.group) or earlier_labels != self.selections.earlier_labels(record.id):
+        group = record.group
+        if outgoing and record.rollout.is_active and not (record.revisions == record.revision_start).any():
+            # An update that waits must not repel the neighbours of its old copies, which may have to restart.
+            group = replace(group, rules=outgoing[-1].rules.pod_affinity)
+        if self.workloads.put(record.id, group) or earlier_labels != self.selections.earlier_labels(record.id):
             self.selections.put_job(record.id, record.namespace, record.group.labels, earlier_labels)
         is_networked = record.id in self.networked or _shapes_catalog(record.spec) or record.spec.is_available
         if is_networked or any(map(_shapes_catalog, outgoing)):
@@ -797,8 +803,6 @@ class JobTable:
             self.awaited_by.setdefault(name, {})[record.id] = None
         is_rolling = (record.has_revisions or record.rollout.surge > 0) and not record.stopped
         set_member(self.rolling, record.number, is_rolling)
-        if not is_rolling:
-            self.placeless.pop(record.number, None)
         if record.timer_ms:
             self.timers[record.number] = record.timer_ms
         else:
@@ -858,13 +862,14 @@ class JobTable:
 
     def update_queue(self, record: JobRecord) -> None:
         """Update `pending` and `queue` after the record's pending allocations changed."""
-        if len(record.pending):
+        replaces = bool(record.rollout.queued) and not record.quarantine
+        if replaces or len(record.pending):
             self.pending.setdefault(record.id)
         else:
             self.pending.pop(record.id, None)
         if record.is_system or self.pending_system:
             set_member(self.pending_system, record.number, record.is_system and len(record.pending) > 0)
-        self.queue.update(record.id, record.spec.priority, record.pending)
+        self.queue.update(record.id, record.spec.priority, record.pending, replaces=replaces)
 
     def requeue(self, jobs: Iterable[str]) -> None:
         """Put blocked jobs back in the queue, if they still have pending allocations."""
@@ -904,7 +909,6 @@ class JobTable:
         self.released += self.pinned.put(record.number, ())
         self.needed.put(record.number, ())
         self.rolling.pop(record.number, None)
-        self.placeless.pop(record.number, None)
         self.timers.pop(record.number, None)
         self.periodic.pop(record.number, None)
         self.budgeted.pop(record.number, None)
@@ -920,15 +924,17 @@ class JobTable:
         retained = (revision.version for revision in revisions if version <= revision.last_version)
         return next(retained, record.revision_start)
 
-    def revision_record(self, record: JobRecord, revision: int) -> JobRecord:
+    def revision_record(self, record: JobRecord, revision: int, *, replaces: bool = False) -> JobRecord:
         """Return an up-to-date, read-only copy of a stored record, with the specification of one of its revisions."""
         copies, spec = self._revision_records.setdefault(record.number, {}), self.spec_of(record, revision)
         spec = spec.with_settings_of(record.spec)
-        if revision not in copies:
-            copy = copies[revision] = JobRecord(record.number, spec, revision_start=revision, source=record)
+        key = revision, replaces
+        if key not in copies:
+            copy = JobRecord(record.number, spec, revision_start=revision, source=record, replaces=replaces)
+            copies[key] = copy
             if revision < record.revision_start:
                 copy.incoming = replace(copy.incoming, own_counts=record.per_node)
-        copy = copies[revision]
+        copy = copies[key]
         copy.spec = spec  # its pins and settings may have changed, but none of the fields depends on those
         for name in _SHARED_FIELDS:
             setattr(copy, name, getattr(record, name))

@@ -390,7 +390,7 @@ class NodeTable:
         """By slot, the log index of the last stop order."""
         self.stops = StopRecords()
         self.port_holders: dict[int, dict[int, int]] = {}
-        """port → slot → row."""
+        """port → slot → row, or -1 for a placeholder."""
         self.with_endpoints: dict[int, dict[int, None]] = {}
         """The rows of the live attempts that have an address or ports, by slot."""
         self.subnets = Subnets()
@@ -428,7 +428,14 @@ class NodeTable:
         self.allocatable = [Column() for _ in _SIZES]
         """Allocatable capacity: the physical capacity times the pool's overcommit factors."""
         self.allocated = [self.table.columns[name] for name in _USED]
-        """Allocated amounts. The amounts of extended resources are derived."""
+        """What attempts are allocated. The amounts of extended resources are derived."""
+        self.held = [Column() for _ in _SIZES]
+        """What placeholders are charged. `capacities` has the sum of both. See `scheduler.state.capacity`."""
+        self.held_gpus = Counter[int]()
+        """The same in thousandths of a GPU, by slot."""
+        self._held_addresses: dict[int, int] = {}
+        self.altered: dict[int, None] = {}
+        """The slots on which the current command may have changed which placeholders fit."""
 
     def __len__(self) -> int:
         return len(self.names)
@@ -461,13 +468,13 @@ class NodeTable:
         if self.capacities.resources is before:
             return
         self.by_priority.resize(len(self.capacities.resources))
-        for columns in (self.allocatable, self.allocated):
+        for columns in (self.allocatable, self.allocated, self.held):
             columns += [Column() for _ in self.capacities.resources[len(columns) :]]
         self._grow()
 
     def _grow(self) -> None:
         """Grow the derived columns to the number of nodes."""
-        for column in (*self.allocatable, *self.allocated[EXTENDED_FROM:]):
+        for column in (*self.allocatable, *self.held, *self.allocated[EXTENDED_FROM:]):
             column.grow(len(self))
 
     def entry(self, node: str) -> Registration | None:
@@ -569,6 +576,7 @@ class NodeTable:
             self._count_on_address(self.entries[slot].address, namespace, -held)
             self._count_on_address(registration.address, namespace, held)
         self.entries[slot] = registration
+        self.altered[slot] = None
         self._index_labels(slot, registration)
         self._note_state(slot, registration)
         self._put_hardware(slot, registration)
@@ -587,13 +595,22 @@ class NodeTable:
         entry, network = self.entries[slot], self.subnets.network
         if network is None or not entry.subnet or not entry.bridge:
             return None
-        return max(0, network.addresses_per_node - len(self.rows[slot]))
+        return max(0, network.addresses_per_node - self.addresses_taken(slot))
 
     def has_addresses(self, slot: int, count: int) -> bool:
         """Return whether a node can take `count` more attempts, at least one. It can if it has no subnet."""
         network = self.subnets.network
-        is_within_subnet = network is None or len(self.rows[slot]) + count <= network.addresses_per_node
+        is_within_subnet = network is None or self.addresses_taken(slot) + count <= network.addresses_per_node
         return is_within_subnet or self.free_addresses(slot) is None
+
+    def addresses_taken(self, slot: int) -> int:
+        """Count the live attempts and the placeholders on a node."""
+        return len(self.rows[slot]) + self._held_addresses.get(slot, 0)
+
+    def hold_addresses(self, slot: int, change: int) -> None:
+        """Change how many addresses of a node are charged to placeholders."""
+        self._held_addresses[slot] = self._held_addresses.get(slot, 0) + change
+        self.count_addresses(slot)
 
     def count_addresses(self, slot: int) -> None:
         """Update `without_addresses` after a change of the node or its attempts."""
@@ -634,6 +651,7 @@ class NodeTable:
             cpu, memory, *_ = self.capacities.largest[slot]
             cpus[slot], memories[slot] = offered = overcommit.scale(cpu, memory)
             self.capacities.set_allocatable(slot, offered)
+            self.altered[slot] = None
 
     def set_state(self, slot: int, state: NodeState, index: int) -> Registration:
         """Cordon, drain or uncordon a node. This raises its generation, so older plans are rejected."""
@@ -647,11 +665,20 @@ class NodeTable:
         """Return a node's allocated amounts."""
         return amounts_of([column[slot] for column in self.allocated], self.capacities.resources)
 
+    def held_on(self, slot: int) -> Capacity:
+        """Return the amounts of a node's placeholders."""
+        return amounts_of([column[slot] for column in self.held], self.capacities.resources)
+
+    def hold(self, slot: int, resource: str, change: int) -> None:
+        """Change what placeholders are charged of one resource. Planners are not told: see `capacities.changes`."""
+        position = self.capacities.resources.index(resource)
+        self.capacities.allocated[slot][position] += change
+        self.held[position][slot] += change
+
     def overallocated(self, slot: int) -> list[str]:
         """Return the resources of which more is allocated than the node now offers."""
-        capacities = self.capacities
-        amounts = zip(capacities.resources, capacities.allocated[slot], capacities.allocatable[slot], strict=True)
-        return sorted(name for name, taken, size in amounts if taken > size)
+        amounts = zip(self.capacities.resources, self.allocated, self.capacities.allocatable[slot], strict=True)
+        return sorted(name for name, taken, size in amounts if taken[slot] > size)
 
     def allocate(self, slots: Sequence[int], rows: Sequence[int], epoch: int, need: Capacity, priority: int) -> None:
         """Allocate the same amounts to each of several attempts, given their slots and rows."""
@@ -661,16 +688,25 @@ class NodeTable:
         addresses = 0 if network is None else network.addresses_per_node
         for slot, row in zip(slots, rows, strict=True):
             self.rows[slot][row] = epoch
-            if len(self.rows[slot]) >= addresses:
+            if self.addresses_taken(slot) >= addresses:
                 self.count_addresses(slot)
 
     def hold_ports(self, slot: int, row: int, ports: tuple[int, ...]) -> None:
         """Record that a live attempt holds these port keys."""
         for port in ports:
-            holders = self.port_holders.setdefault(port, {})
-            assert slot not in holders, "two attempts hold one port"
-            holders[slot] = row
+            self.set_port_holder(slot, port, row)
             self.add_endpoint(slot, row)
+
+    def set_port_holder(self, slot: int, port: int, row: int | None) -> None:
+        """Give a free port key to an attempt, or to a placeholder if `row` is -1. None frees it."""
+        holders = self.port_holders.setdefault(port, {})
+        if row is not None:
+            assert slot not in holders, "a port has two holders"
+            holders[slot] = row
+            return
+        del holders[slot]
+        if not holders:
+            del self.port_holders[port]
 
     def add_endpoint(self, slot: int, row: int) -> None:
         """List a live attempt in the catalog."""
@@ -680,8 +716,12 @@ class NodeTable:
     def count_dynamic(self, slot: int, namespace: str, ports: tuple[int, ...], sign: int) -> None:
         """Count the dynamic ones among an attempt's port keys as held, or as free again if `sign` is -1."""
         if change := sign * sum(port_number(port) in DYNAMIC_PORTS for port in ports):
-            _count(self._dynamic_held_on, slot, namespace, change)
-            self._count_on_address(self.entries[slot].address, namespace, change)
+            self.add_dynamic(slot, namespace, change)
+
+    def add_dynamic(self, slot: int, namespace: str, change: int) -> None:
+        """Change how many dynamic host ports a namespace holds on a node."""
+        _count(self._dynamic_held_on, slot, namespace, change)
+        self._count_on_address(self.entries[slot].address, namespace, change)
 
     def shares_dynamic_ports(self, slot: int) -> bool:
         """Return whether another node with the same address holds a dynamic port."""
@@ -705,10 +745,8 @@ class NodeTable:
         if slot in self.without_addresses:
             self.count_addresses(slot)
         for port in ports:
-            holders = self.port_holders[port]
-            assert holders.pop(slot) == row, "a port is freed by its holder"
-            if not holders:
-                del self.port_holders[port]
+            assert self.port_holders[port][slot] == row, "a port is freed by its holder"
+            self.set_port_holder(slot, port, None)
         if row in self.with_endpoints.get(slot, ()):
             self.touch_endpoint(slot, row)
             del self.with_endpoints[slot][row]
@@ -721,9 +759,9 @@ class NodeTable:
             if amount:
                 column = self.allocated[resource]
                 for slot in slots:
-                    taken[slot][resource] = now = taken[slot][resource] + sign * amount
+                    taken[slot][resource] += sign * amount
+                    column[slot] = now = column[slot] + sign * amount
                     assert now >= 0, "allocated resources cannot be negative"
-                    column[slot] = now
         self.capacities.changes.extend(slots)
 
     def touch(self, slot: int, index: int, row: int | None = None) -> None:

@@ -101,6 +101,10 @@ class PendingAllocations(Struct, eq=False, gc=False):
         """Iterate over the ordinals in backoff, oldest first."""
         return iter(self._due)
 
+    def ordinals(self) -> list[int]:
+        """Return all ordinals in ascending order, which is the same on every replica."""
+        return sorted([*self._ready, *self._due])
+
     def is_ready(self, ordinal: int) -> bool:
         """Return whether the ordinal is pending and not in backoff."""
         return ordinal in self._ready
@@ -141,10 +145,13 @@ class JobQueue:
         self._due: dict[str, int] = {}
         self._heap: list[tuple[int, str]] = []
 
-    def update(self, job: str, priority: int, pending: PendingAllocations) -> None:
-        """Queue or dequeue a job. Call this whenever its pending allocations or its priority change."""
+    def update(self, job: str, priority: int, pending: PendingAllocations, *, replaces: bool = False) -> None:
+        """Queue or dequeue a job. Call this whenever its pending allocations or its priority change.
+
+        A job that `replaces` has running copies whose replacements wait for a place.
+        """
         queued_priority = self._priority.get(job)
-        ready = pending.ready_count() > 0
+        ready = replaces or pending.ready_count() > 0
         if queued_priority is not None and (not ready or queued_priority != priority):
             self.remove(job)
             queued_priority = None

@@ -10,6 +10,7 @@ Each node's inventory says which files it has (see `scheduler.model.volumes`). F
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 from typing import Final
 
@@ -112,6 +113,8 @@ class VolumeTable:
         self.unknown: NamedRows[UnknownVolume] = NamedRows(UnknownVolume, lambda row: unknown_key(row.volume, row.node))
         self.missing: dict[str, None] = {}
         self._is_live = is_live
+        self._held: dict[str, Counter[str]] = {}
+        """By volume and allocation, 1 for a placeholder that will write to it, or -1 for a writer that is ignored."""
         self._on_node: dict[str, dict[str, None]] = {}
         """By node, the IDs of its known and unknown volumes."""
         self._unknown_on: dict[str, dict[str, None]] = {}
@@ -187,13 +190,28 @@ class VolumeTable:
             return VolumeRule()
         first, conflict = rows[0], ""
         for row in rows:
-            writers = (user for user in row.users if user.writes and self._is_live(user.allocation, user.epoch))
-            writer = next(writers, None) if claims[row.volume] else None
+            writer = self._writer(row) if claims[row.volume] else ""
             if row.node != first.node:
                 conflict = f"volume {first.volume} is on {first.node}, but volume {row.volume} is on {row.node}"
-            elif writer is not None:
-                conflict = f"{writer.allocation} is writing to volume {row.volume}"
+            elif writer:
+                is_held = self._held.get(row.volume, Counter())[writer] > 0
+                conflict = f"{writer} {'will write' if is_held else 'is writing'} to volume {row.volume}"
         return VolumeRule(first.volume, first.node, conflict)
+
+    def _writer(self, row: VolumeRow) -> str:
+        live = (user for user in row.users if user.writes and self._is_live(user.allocation, user.epoch))
+        writers = Counter(user.allocation for user in live)
+        writers.update(self._held.get(row.volume, ()))
+        return min(+writers, default="")
+
+    def hold(self, volume: str, allocation: str, change: int) -> None:
+        """Count an allocation as a writer of a volume without an attempt, or stop counting it if `change` is -1."""
+        held = self._held.setdefault(volume, Counter())
+        held[allocation] += change
+        if not held[allocation]:
+            del held[allocation]
+        if not held:
+            del self._held[volume]
 
     def attach(self, claims: Claims, node: str, allocation: str, epoch: int, time_ms: int) -> None:
         """Record a placement, and bind its new volumes to `node`."""

@@ -61,8 +61,9 @@ def show_namespace(target: Target, name: str) -> int:
     echo(f"namespace {name}: weight {response.weight}, {response.share_percent}% of the cluster")
     if response.minimum_isolation != "container":
         echo(f"minimum isolation: {response.minimum_isolation}")
-    names = list(dict.fromkeys([*response.quota, *response.used]))
-    print_table(("resource", "used", "quota"), [[n, response.used.get(n, "0"), response.quota.get(n)] for n in names])
+    names = list(dict.fromkeys([*response.quota, *response.used, *response.held]))
+    rows = [[name, response.used.get(name, "0"), response.held.get(name), response.quota.get(name)] for name in names]
+    print_table(("resource", "used", "held", "quota"), rows)
     echo("")
     print_table(("limit", "used", "share"), [_limit_row(*limit) for limit in response.limits.items()])
     return 0

@@ -185,6 +185,8 @@ def _print_capacity(response: NodeResponse) -> None:
     if response.offered != response.capacity:
         echo(f"offered    {format_resources(response.offered)}")
     echo(f"allocated  {format_resources(response.allocated)}")
+    if response.held:
+        echo(f"held       {format_resources(response.held)}, for allocations that are about to start")
     if over := response.overallocated:
         echo(f"  more {' and '.join(over)} allocated than offered: new allocations wait until enough is freed")
     if cpus := response.exclusive_cpus:

@@ -231,10 +231,44 @@ def test_waiting_job_that_takes_the_place_of_a_rebooted_database_is_caught() -> 
         Call(5_000, "submit", "web", "web.1", "n1", job=job | {"name": "web", "replicas": 20}),
     )
     plan = replace(plan, load=load, faults=(step_on("power-agent", 8_000, 1_000, ("a1",)),))
-    for breaks, expected in (((), set()), (("restart-holds-ignored",), {"place-kept"})):
+    for breaks, expected in (((), set()), (("placeholders-not-charged",), {"place-kept"})):
         with runner(breaks) as run:
             failures = run(plan, False).failures
         assert {failure.checker for failure in failures} == expected, failures
+
+
+@pytest.mark.parametrize("name", ["growth-not-reserved", "placeholders-never-trimmed"])
+@pytest.mark.slow
+def test_update_that_reserves_too_little_or_too_much_is_caught(name: str) -> None:
+    def submit(at_ms: int, job: str, cpu: int, replicas: int = 1) -> Call:
+        file = {
+            "name": job,
+            "kind": "service",
+            "command": ["/bin/sim-run", "forever", "0", "ignores"],
+            "resources": {"requests": {"cpu": f"{cpu}m"}},
+            "nodeSelector": {"skerry/node": "a1"},
+            "replicas": replicas,
+            "priority": 0,
+            "on_disconnect": "keep",
+            "terminationGracePeriodSeconds": 2,
+        }
+        return Call(at_ms, "submit", job, f"{job}.{at_ms}", "n1", job=file)
+
+    load = (
+        submit(3_000, "web", 300, replicas=3),
+        submit(5_000, "web", 300),
+        submit(9_000, "web", 1_500),
+        submit(9_500, "later", 1_000),
+        Call(20_000, "read", "web", "web.read", "n1"),
+    )
+    drawn = draw_plan(5, "direct", available=False)
+    plan = Plan(with_equal_nodes(drawn.profile, len(drawn.profile.agents)), (), load, drawn.core, drawn.rest)
+    for breaks, expected in (((), set()), ((name,), {MUTATIONS[name].checker})):
+        with runner(breaks) as run:
+            failures = run(plan, False).failures
+        assert {failure.checker for failure in failures} - ({"full-recovery"} if breaks else set()) == expected, (
+            failures
+        )
 
 
 def test_replacement_that_starts_out_of_order_is_caught() -> None:

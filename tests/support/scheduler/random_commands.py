@@ -31,6 +31,7 @@ from scheduler.model.types import (
 )
 from scheduler.sessions.desired_state import DesiredStateTracker
 from scheduler.state.apply.nodes import attributes
+from scheduler.state.capacity import places
 from scheduler.state.evaluations import due_ms
 from scheduler.state.snapshot import FrozenState
 from tests.support.scheduler.planning import make_plan
@@ -392,9 +393,10 @@ class RandomCommands(RuleBasedStateMachine):
             assert whole(self.restarted) == whole(self.state)
 
     @invariant()
-    def a_namespace_has_what_its_live_attempts_have(self) -> None:
-        for state in (self.state, self.restarted):
-            assert state.store.namespaces.usage.of("default") == self._taken()
+    def a_namespace_has_what_its_live_attempts_and_placeholders_have(self) -> None:
+        for store in (self.state.store, self.restarted.store):
+            held = store.placeholders.held_quota("default")
+            assert store.namespaces.usage.of("default") == places.plus(self._taken(), held)
 
     @invariant()
     def allocated_capacity_matches_the_attempts(self) -> None:

@@ -17,6 +17,7 @@ from scheduler.fsm import FSM
 from scheduler.jobspec.resolve import JobFileError, resolve_object
 from scheduler.model.commands import SetNodeTaints
 from scheduler.model.types import GPU_LABEL, Gpus, Taint, TaintEffect
+from scheduler.state.capacity.places import GPU
 from tests.support.api_calls import as_json
 from tests.support.budget import seeds
 from tests.support.scheduler.planning import make_plan
@@ -172,13 +173,16 @@ def test_node_with_fewer_gpus_keeps_its_allocations_and_gets_no_more() -> None:
 
 
 def check(state: FSM) -> None:
-    """No device is overallocated, and its free capacity is exactly the unallocated part."""
+    """No device is overallocated, and its free capacity is exactly the part that is neither allocated nor held."""
     store, booked = state.store, Counter[tuple[int, int]]()
     for slot, rows in enumerate(store.nodes.rows):
         for row in rows:
             if (share := store.attempts.gpus.get(row)) is not None:
                 assert len(set(share.devices)) == len(share.devices)
                 booked.update({(slot, device): share.thousandths for device in share.devices})
+        for placeholder in store.placeholders.on.get(slot, {}).values():
+            shares = {key: amount for key, amount in placeholder.place.items() if key.startswith(GPU)}
+            booked.update({(slot, int(key.removeprefix(GPU))): amount for key, amount in shares.items()})
     assert all(amount <= 1000 for amount in booked.values())
     for slot in range(len(store.nodes)):
         free = store.nodes.gpus.free_of(slot)

@@ -377,7 +377,8 @@ def check_accounting(state: FSM) -> str:
             return f"an attempt of {store.allocation_of(row)} is exempt from the quota, but is no surplus copy"
         live[store.job_of(row).namespace] -= 1
     for namespace, count in sorted(live.items()):
-        if (counted := store.namespaces.usage.of(namespace).get("allocations", 0)) != count:
+        held_count = store.placeholders.held_quota(namespace).get("allocations", 0)
+        if (counted := store.namespaces.usage.of(namespace).get("allocations", 0) - held_count) != count:
             return f"{count} attempts are live in namespace {namespace}, but {counted} count towards its quota"
     for record in store.jobs:
         duplicates = [
@@ -440,7 +441,7 @@ def check_job_specs(state: FSM, processes: Mapping[str, Mapping[AttemptKey, Work
                 continue
             allocation, epoch = key
             subject = f"{allocation} of epoch {epoch} runs on {node}"
-            if _is_surplus(allocation, record, file):
+            if _is_surplus(state, allocation, record, file):
                 return f"{subject}, but its job file specifies {file['replicas']}"
             if record is None or _may_run_older_revision(state, record, file):
                 continue
@@ -452,23 +453,27 @@ def check_job_specs(state: FSM, processes: Mapping[str, Mapping[AttemptKey, Work
     return ""
 
 
-def _is_surplus(allocation: str, record: JobRecord | None, file: Mapping[str, Any]) -> bool:
+def _is_surplus(state: FSM, allocation: str, record: JobRecord | None, file: Mapping[str, Any]) -> bool:
     """Return whether an allocation is beyond the job file's replica count, and should have stopped by now."""
     if file.get("podManagementPolicy") == "OrderedReady":  # its scale-down may have to wait; see `oracles.progress`
         return False
     # A rollout that waits for capacity, or for a revision that is never ready, keeps its surge allocations.
     # So does a canary among broken old copies. For such jobs, `oracles.releases` checks that a rollout finishes.
     may_wait = NEVER_READY in file["command"] or RELEASE in file.get("env", ())
-    surge = record.rollout.surge if record is not None and (len(record.pending) or may_wait) else 0
+    surge = record.rollout.surge if record is not None and (may_wait or _waits_for_capacity(state, record)) else 0
     ordinal = int(allocation.rpartition(".")[2])
     replicas: float = file.get("replicas", inf)
     gaps = () if record is None else record.gaps
     return ordinal in gaps or ordinal >= replicas + len(gaps) + surge
 
 
+def _waits_for_capacity(state: FSM, record: JobRecord) -> bool:
+    return len(record.pending) > 0 or may_wait_for_places(state.store, record)
+
+
 def _may_run_older_revision(state: FSM, record: JobRecord, file: Mapping[str, Any]) -> bool:
     has_combined_features = file.get("labels") == LABELS
-    is_waiting = len(record.pending) > 0 or may_wait_for_places(state.store, record)
+    is_waiting = _waits_for_capacity(state, record)
     return "strategy" in file or has_combined_features or is_waiting or _has_failed_attempt(state, record)
 
 

@@ -16,7 +16,7 @@ from typing import Final
 from agents.sandboxer import stop_reasons
 from chaos.simulation.fuzz.knobs import caps_holds
 from chaos.simulation.fuzz.oracles.timeline import Attempt, Cause, ClusterModel, Job
-from chaos.simulation.fuzz.oracles.waits import IdleCapacity, Places
+from chaos.simulation.fuzz.oracles.waits import IdleCapacity, Places, Replacements
 from chaos.simulation.fuzz.plan import Plan
 from chaos.simulation.fuzz.report import Failure
 from chaos.trace.events import Event
@@ -35,7 +35,7 @@ def check_disruption(events: Iterable[Event], plan: Plan, end_s: float) -> list[
     places = Places(model)
     idle = IdleCapacity(model, places, plan.profile)
     check_places = partial(_check_places, places, is_capped=plan.acts_large and caps_holds(plan.seed))
-    rules: list[Callable[[Event], Iterable[str]]] = [_Stops(model).check, check_places]
+    rules: list[Callable[[Event], Iterable[str]]] = [_Stops(model).check, check_places, Replacements(model).check]
     if all(step.definition.group != "clock" for step in plan.faults):
         rules.append(_Rollbacks(model, lease_s).check)
     if plan.has_simple_jobs:

@@ -52,7 +52,7 @@ def check_placement(state: FSM, reachable: Collection[str], now_ms: int, affinit
 
 def _has_quota(state: FSM, holds: HoldModel, job: JobRecord, ordinal: int, needed: int) -> bool:
     """Return whether the quota that holds leave covers an allocation, or the `needed` members of its gang."""
-    store, held_quota = state.store, holds.quota_held_against(job, ordinal)
+    store, held_quota = state.store, holds.quota_balance(job, ordinal)
     for member in job.pending.ready() if job.spec.gang else (ordinal,):
         row = job.newest_row(member)
         if row != NONE and store.attempts.lost_index[row] and row not in store.attempts.uncharged:
@@ -79,8 +79,8 @@ def _usable_nodes(
     nodes, ordinal = state.store.nodes, next(iter(ordinals), NONE)
     held = holds.slots_held_against(job, ordinal)
     # An allocation keeps its anti-affinity between two attempts.
-    restarts = holds.restarts_against(job, ordinal)
-    returning = [(restart.job.id, nodes.names[restart.slot]) for restart in restarts]
+    kept = (one for one in holds.placeholders_against(job, ordinal) if one.slot != NONE)
+    returning = [(state.store.jobs.by_number[one.job].id, nodes.names[one.slot]) for one in kept]
     return [
         node
         for node in sorted(reachable)
@@ -139,7 +139,8 @@ def _replacement_fits(store: StateStore, job: JobRecord, row: int) -> bool:
     may_move = job.spec.update.is_rolling and not job.is_pinned
     for slot in store.nodes.slot_of.values() if may_move else (store.attempts.node[row],):
         node, others = store.nodes.entries[slot], [other for other in store.nodes.rows[slot] if other != row]
-        is_open = node.is_schedulable and suits(job, node, permanently=True) and slot not in store.holds.on
+        is_open = node.is_schedulable and suits(job, node, permanently=True)
+        is_open = is_open and slot not in store.holds.on and slot not in store.placeholders.on
         if is_open and has_room(store, job, slot, others):
             return True
     return False

@@ -37,10 +37,11 @@ def _growth(place: Attempt) -> int:
 
 
 def _exclusive_resources(bind: Event) -> set[tuple[str, object]]:
-    """Return the GPUs, exclusive CPUs, host ports and writable volumes of a placement."""
+    """Return the GPUs, exclusive CPUs, extended resources, host ports and writable volumes of a placement."""
     by_kind = {
         "gpu": bind.mapping("gpus").get("devices", ()),
         "cpu": bind.sequence("cpus"),
+        "extended": [name for name in bind.mapping("requests") if "/" in name],
         "port": bind.sequence("ports"),
         "volume": [volume for volume, writes in bind.mapping("volumes").items() if writes],
     }
@@ -184,6 +185,56 @@ class Places:
             return False
         fits = place.millicores + _growth(place) <= _free_millicores(model, place.node)
         return fits and _free_quota(model, job.namespace) > 0
+
+
+class Replacements:
+    """Until the first fault, a service's running copy that an update has stopped is placed again within a bound.
+
+    Its place was reserved, so only a higher priority or a change of a node or a quota can keep it waiting.
+    """
+
+    def __init__(self, model: ClusterModel) -> None:
+        self._model = model
+        self._promised: set[Attempt] = set()
+        """The running attempts for which one update has come, and nothing since that may take their places."""
+        self._due_s: dict[Attempt, float] = {}
+        self._has_faults = False
+
+    def check(self, event: Event) -> Iterator[str]:
+        """Yield the violations in the time since the previous event."""
+        for attempt, due_s in list(self._due_s.items()):
+            if event.t > due_s and attempt in self._promised and not self._has_faults:
+                del self._due_s[attempt]
+                yield f"{attempt} was stopped for an update, but had no replacement {PLACEMENT_S:g} s later"
+        self._has_faults |= event.k == "fault"
+        if event.k in ("node", "pool", "namespace"):
+            self._promised.clear()
+        elif event.k in ("job", "autoscale") and (job := self._model.jobs.get(event.text("job"))):
+            self._promised = {attempt for attempt in self._promised if attempt.job is not job}
+            self._promised.update(attempt for attempt in job.live if attempt.is_running and not attempt.causes)
+        elif event.k == "place" and event.text("do") == "release":
+            ended = self._model.attempt_of(event)
+            if ended is not None and event.text("ended_as") == "stopped" and _is_replaced_at_once(ended):
+                self._due_s[ended] = event.t + PLACEMENT_S
+        elif event.k == "preempt" or (event.k == "place" and event.text("do") != "refuse"):
+            self._note_claim(event)
+
+    def _note_claim(self, event: Event) -> None:
+        """Withdraw the promises that a placement or nomination fulfils or may override."""
+        if job := self._model.jobs.get(event.text("job")):
+            others = (attempt for attempt in self._promised if attempt.allocation != event.text("allocation"))
+            self._promised = {attempt for attempt in others if attempt.job.priority >= job.priority}
+
+
+def _is_replaced_at_once(attempt: Attempt) -> bool:
+    """Return whether an update stopped a service's replica, and its replacement waits for no other allocation."""
+    job, strategy = attempt.job, attempt.job.file.get("strategy", {})
+    is_service = bool(job.file) and job.file.get("kind", "service") != "batch" and not job.was_available
+    waits = (
+        job.is_gang or "podManagementPolicy" in job.file or (strategy.get("type") == "Recreate" and len(job.live) > 1)
+    )
+    is_updated = attempt.causes == {Cause.UPDATED} and job.wants(attempt.allocation)
+    return is_service and is_updated and not waits and strategy.get("type") != "OnDelete"
 
 
 class IdleCapacity:

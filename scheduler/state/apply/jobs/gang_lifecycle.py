@@ -13,11 +13,10 @@ from msgspec.structs import replace
 
 from scheduler.model.commands import Placement
 from scheduler.model.types import AllocationState
-from scheduler.state import lost_quota
 from scheduler.state.apply.placement import preemption
 from scheduler.state.apply.placement.preemption import Rejection
+from scheduler.state.capacity.holds import NOMINATED, HoldKind
 from scheduler.state.evaluations import due_ms
-from scheduler.state.holds import NOMINATED, HoldKind
 from scheduler.state.results import Change
 from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import IS_STOPPABLE, NONE
@@ -39,7 +38,7 @@ def check_gang(
 ) -> Rejection | None:
     """Check a gang's placements together. Return why they cannot all be made, or None.
 
-    While one member is checked, the earlier ones count for quota and affinity, and all on the same node for capacity.
+    While one member is checked, the earlier ones count for affinity, and all on the same node for capacity.
 
     Args:
         store: The state, which is left unchanged.
@@ -60,7 +59,7 @@ def check_gang(
     by_node: dict[str, list[Placement]] = {}
     for placement in placements:
         by_node.setdefault(placement.node, []).append(placement)
-    counted: list[tuple[int, int]] = []
+    counted: list[int] = []
     try:
         for ordinal, placement in members:
             if here := by_node.pop(placement.node, None):
@@ -70,11 +69,11 @@ def check_gang(
             if found is not None:
                 why = f"{placement.allocation} cannot go to {placement.node}: {found[0]}, {found[1]}"
                 return "gang-incomplete", why
-            counted.append((ordinal, store.nodes.slot_of[placement.node]))
-            _count_member(store, job, *counted[-1], 1)
+            counted.append(store.nodes.slot_of[placement.node])
+            store.jobs.workloads.add(job.id, counted[-1])
     finally:
-        for ordinal, slot in counted:
-            _count_member(store, job, ordinal, slot, -1)
+        for slot in counted:
+            store.jobs.workloads.add(job.id, slot, -1)
     return None
 
 
@@ -85,12 +84,6 @@ def _with_all_victims(placements: list[Placement]) -> Placement:
     return replace(
         placements[0], victims=tuple(dict.fromkeys(victim for member in placements for victim in member.victims or ()))
     )
-
-
-def _count_member(store: StateStore, job: JobRecord, ordinal: int, slot: int, sign: int) -> None:
-    """Count a member towards quota and affinity, or stop counting it if `sign` is -1."""
-    store.jobs.workloads.add(job.id, slot, sign)
-    store.namespaces.usage.add(job.namespace, lost_quota.credit(job, store.attempts, (ordinal,), job.usage), sign)
 
 
 def next_gang_action(
@@ -119,7 +112,7 @@ def next_gang_action(
     rows = [row for row in job.newest[: job.replicas].tolist() if row != NONE]
     # A rollout and a budget promise to keep members available. They do not protect capacity that no member uses.
     is_protected = job.rollout.is_active or bool(store.budgets.violation(rows))
-    if is_protected and not store.holds.has(job, (HoldKind.RESTART,)):
+    if is_protected and not store.placeholders.has(job):
         return reset_timer
     if not is_protected and any(_failed_permanently(store, job, row) for row in rows):
         return "fail"
@@ -141,13 +134,12 @@ def _is_incomplete(store: StateStore, job: JobRecord, rows: list[int], pending: 
 
     `rows` are the newest attempts of its members.
     """
-    has_holds = store.holds.has(job, (HoldKind.RESTART,))
-    if not pending or not (job.live or has_holds) or store.has_stopping_member(job):
+    if not pending or store.has_stopping_member(job):
         return False
-    if not any(map(store.is_holding, rows)) and not store.restart_holds.of(job):
+    if not any(map(store.is_holding, rows)) and not store.placeholders.has(job):
         return False  # it takes up nothing
     # A wait for victims or for a backoff ends by itself.
-    if any(holder.stored is job for holder, _ in store.holds.nominations()):
+    if any(holder.stored is job for holder, _ in store.precedence.nominations()):
         return False
     due = (due_ms(store.revisions.record(job, ordinal), store.attempts, ordinal) for ordinal in pending)
     return all((time_ms or 0) <= now_ms for time_ms in due)
@@ -171,7 +163,7 @@ def apply_gang_action(store: StateStore, job: JobRecord, action: GangAction, ind
     )
     store.jobs.save(job)
     if action == "release-holds":
-        store.holds.release(job, (HoldKind.RESTART,))
+        store.placeholders.release(job)
         return [("hold-released", {"index": index, "job": job.id})]
     if action in ("start-timer", "clear-timer"):
         return []
@@ -181,7 +173,8 @@ def apply_gang_action(store: StateStore, job: JobRecord, action: GangAction, ind
     cause = "a member of its gang failed permanently" if action == "fail" else "its gang was incomplete and requeued"
     store.attempts.note_cause(live, cause)
     store.order_stops(job, 0, index)
-    store.holds.release(job, (*NOMINATED, HoldKind.RESTART, HoldKind.RESERVATION))
+    store.holds.release(job, (*NOMINATED, HoldKind.RESERVATION))
+    store.placeholders.release(job)
     for ordinal in range(job.replicas):
         store.update_pending(job, ordinal)
     store.note_finished(job, now_ms)

@@ -303,7 +303,7 @@ def _stop(store: StateStore, job: JobRecord, index: int, command: StopJob, diges
     if not job.stopped:
         job.stopped = True
         store.applications.leave(Member("job", job.namespace, job.name))
-        store.holds.release(job)
+        store.release_capacity(job)
         job.end_rollout()  # otherwise the leader would propose rollout steps forever
         job.rollout = replace(job.rollout, surge=0)
         job.status = replace(job.status, awaited=())
@@ -325,7 +325,7 @@ def quarantine(store: StateStore, index: int, command: QuarantineJob) -> JobResu
 
 def _quarantine(store: StateStore, job: JobRecord, reason: str) -> None:
     store.jobs.set_quarantine(job, reason)
-    store.holds.release(job)
+    store.release_capacity(job)
     job.pending.clear()
     store.jobs.update_queue(job)
 
@@ -345,7 +345,7 @@ def set_aside(store: StateStore, job: JobRecord, index: int, time_ms: int) -> No
         for row in rows:
             store.end(row, end, index=index, time_ms=time_ms)
         stop_unknown(store, index, StopUnknown(store.nodes.names[slot], keys, time_ms))
-    store.holds.release(job)
+    store.release_capacity(job)
     store.note_finished(job, time_ms)
 
 

@@ -22,8 +22,8 @@ from numpy.typing import NDArray
 from scheduler.model.batch import Outcome, SuccessRule
 from scheduler.model.commands import RollOut, RolloutTarget
 from scheduler.model.types import AllocationState, RestartPolicy
-from scheduler.state import lost_quota
 from scheduler.state.blame import WorkingOn
+from scheduler.state.capacity import replacements
 from scheduler.state.pages import Int64s
 from scheduler.state.results import Change
 from scheduler.state.store import StateStore
@@ -63,18 +63,19 @@ def _follow_job(store: StateStore, job: JobRecord, index: int, now_ms: int) -> l
 
 
 def _uncharge_surplus(store: StateStore, job: JobRecord, index: int, now_ms: int) -> list[Change]:
-    """Stop charging the abandoned attempts that must stop and have no single successor. See `lost_quota`."""
+    """Stop charging the abandoned attempts that must stop and have no successor. Their job may share the quota."""
     if store.nodes.lost.keys().isdisjoint(job.per_node.keys()):
         return []  # every submission gets here, and reading its attempts costs far more
     attempts = store.attempts
     continued = job.admitted if job.spec.workload.kind == "batch" else job.wanted
     changes: list[Change] = []
-    for row in lost_quota.lost_rows(job, attempts):
-        if row in attempts.uncharged or not (attempts.stop_index[row] and attempts.is_abandoned(row)):
+    rows = job.newest[job.newest != NONE]
+    for row in rows[attempts.are_abandoned(rows)].tolist():
+        if row in attempts.uncharged or not attempts.stop_index[row]:
             continue
-        is_surplus = job.stopped or attempts.ordinal[row] >= continued or job.is_surplus(attempts.ordinal[row])
-        if store.restart_holds.share_lost_quota(job, row, now_ms) or is_surplus:
+        if job.stopped or attempts.ordinal[row] >= continued or job.is_surplus(attempts.ordinal[row]):
             store.uncharge(row)
+            store.retention.keep_quota(job, row, now_ms)
             store.jobs.unblock_events += 1
             attempt = {"allocation": store.allocation_of(row), "job": job.id, "epoch": attempts.epoch[row]}
             changes.append(("uncharge", {"index": index, "node": store.nodes.names[attempts.node[row]], **attempt}))
@@ -118,7 +119,9 @@ def _is_recreating(store: StateStore, job: JobRecord) -> bool:
         return False
     attempts = store.attempts
     rows = attempts.chains(job.newest)
-    if job.rollout.is_active:  # the old copies that it has not stopped go on until the new ones have places
+    # The old copies go on until the new ones have places. A large job is then stopped in several steps.
+    has_begun = job.desired > replacements.STEP_MAX and (job.revisions == job.revision_start).any()
+    if job.rollout.is_active and not has_begun:
         rows = rows[(attempts.stop_index.gather(rows) > 0) | attempts.unreported(rows)]
     return bool((attempts.awaited(rows) & (attempts.version.gather(rows) < job.revision_start)).any())
 
@@ -243,7 +246,7 @@ def _end_run(store: StateStore, job: JobRecord, outcome: Outcome, index: int, no
         job.gang_status = GangStatus(failed_index=index)
     _update(store, job, replace(job.progress, outcome=outcome, since_ms=0), now_ms)
     store.order_stops(job, 0, index)
-    store.holds.release(job)
+    store.release_capacity(job)
     phase = "run-complete" if outcome.is_success else "run-failed"
     return "roll", {"index": index, "job": job.id, "version": job.version, "phase": phase, "why": outcome.value}
 

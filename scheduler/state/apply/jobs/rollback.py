@@ -6,10 +6,8 @@ from collections.abc import Sequence
 from itertools import accumulate, pairwise
 from typing import Final
 
-import numpy as np
 from msgspec.structs import replace
 
-from scheduler.engine import filters
 from scheduler.model.containers.task import has_local_volumes
 from scheduler.model.proportions import scaled
 from scheduler.model.provisional import AVAILABLE_REPLICAS_MAX
@@ -17,10 +15,9 @@ from scheduler.model.rollout import Step
 from scheduler.model.types import GANG_MAX, AllocationState, ExitReason, ResolvedJob
 from scheduler.state.apply.jobs import isolation
 from scheduler.state.apply.jobs.history import all_revisions, growth, rows_of
-from scheduler.state.apply.jobs.replacements import find_places
 from scheduler.state.apply.jobs.system_jobs import selected_nodes
 from scheduler.state.apply.services import check_job_ports
-from scheduler.state.claim_quota import ClaimQuota
+from scheduler.state.capacity.replacements import nodes_with_room
 from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import NONE
 from scheduler.state.tables.jobs import (
@@ -28,7 +25,6 @@ from scheduler.state.tables.jobs import (
     Revision,
 )
 from scheduler.state.tables.volumes import claims_of
-from scheduler.state.views import cluster_view, request_for
 
 NODES_MAX: Final = 64
 """On how many nodes with free capacity the holds are evaluated."""
@@ -61,16 +57,16 @@ def is_at_fault(store: StateStore, job: JobRecord, step: Step, now_ms: int) -> b
 
     Otherwise the previous revision would be in the same trouble, and a rollback would only restart the copies that run.
     """
-    unready, placeless = list(step.unready), list(step.placeless)
+    unready, queued = list(step.unready), list(step.queued)
     if any(_fails_to_run(store, job, job.newest_row(ordinal)) for ordinal in unready):
         return True
     selected = selected_nodes(store, job.spec)
     if not selected.any():
-        return bool(unready or placeless)
+        return bool(unready or queued)
     if job.is_system:  # it keeps other nodes only while those that it selects are closed
         unready = [ordinal for ordinal in unready if selected[job.system_slots[ordinal]]]
-        placeless = [ordinal for ordinal in placeless if selected[job.system_slots[ordinal]]]
-    if placeless and _loses_place(store, job, placeless[0]):
+        queued = [ordinal for ordinal in queued if selected[job.system_slots[ordinal]]]
+    if queued and _fails_to_fit(store, store.revisions.replacing(job), queued[:1], now_ms):
         return True
     # Replicas that were added may simply be more than the cluster holds.
     waiting = [
@@ -78,7 +74,8 @@ def is_at_fault(store: StateStore, job: JobRecord, step: Step, now_ms: int) -> b
         for ordinal in unready
         if ordinal in job.pending and (ordinal >= job.replicas or job.newest_row(ordinal) != NONE)
     ]
-    return bool(waiting) and _fails_to_fit(store, job, waiting[0], now_ms)
+    together = job.pending.ordinals() if job.spec.gang else waiting[:1]
+    return bool(waiting) and _fails_to_fit(store, job, together, now_ms)
 
 
 def last_loss_ms(store: StateStore, job: JobRecord, ordinals: Sequence[int]) -> int:
@@ -105,45 +102,27 @@ def _fails_to_run(store: StateStore, job: JobRecord, row: int) -> bool:
     return attempts.state(row) is not AllocationState.UNKNOWN
 
 
-def _fails_to_fit(store: StateStore, job: JobRecord, ordinal: int, now_ms: int) -> bool:
-    """Return whether a pending allocation has no place, although it would have one with the previous revision.
+def _fails_to_fit(store: StateStore, job: JobRecord, ordinals: Sequence[int], now_ms: int) -> bool:
+    """Return whether allocations have no places together, although they would with the previous revision.
 
     Lost and cordoned nodes count as places, because it is not the revision's fault that they are missing.
     """
-    revisions = store.jobs.revisions.get(job.number)
+    revisions, placeholders, count = store.jobs.revisions.get(job.number), store.placeholders, len(ordinals)
     # A submission is rejected if the job alone exceeds the quota, so that has been lowered since.
     if not revisions or store.namespaces.shortfalls(job.namespace, job.usage, job.desired, empty=True):
         return False
-    count = len(job.pending) if job.spec.gang else 1
-    previous = store.jobs.revision_record(job, (last_stable(store, job) or revisions[-1]).version)
-    if store.namespaces.shortfalls(job.namespace, previous.usage, count) or not _nodes_for(store, previous, ordinal):
+    previous = store.jobs.revision_record(job.stored, (last_stable(store, job) or revisions[-1]).version)
+    if store.namespaces.shortfalls(
+        job.namespace, previous.usage, count, held=placeholders.quota_balance(job, ordinals)
+    ):
         return False
-    if not ClaimQuota(store).covers(job, [ordinal] * count):
-        return True
-    slots = _nodes_for(store, job, ordinal)[: NODES_MAX + count]
-    free = (store.holds.available_to(job, ordinal, slot, now_ms) for slot in slots)
-    return not any(total >= count for total in accumulate(capacity.fit_count(job, count) for capacity in free))
-
-
-def _loses_place(store: StateStore, job: JobRecord, ordinal: int) -> bool:
-    """Like `_fails_to_fit`, for an allocation that keeps its own revision because the current one has no place."""
-    if store.namespaces.shortfalls(job.namespace, job.usage, job.desired, empty=True):
-        return False
-    records, ordinals = (store.revisions.record(job, ordinal), job), np.array([ordinal])
-    had_place, has_place = (find_places(store, record, ordinals, on_closed_nodes=True).all() for record in records)
-    return bool(had_place and not has_place)
-
-
-def _nodes_for(store: StateStore, job: JobRecord, ordinal: int) -> list[int]:
-    """Return the nodes on which an allocation fits beside the live attempts, whatever the state of the nodes."""
-    view = cluster_view(store, ())
-    is_usable = np.zeros(len(view), dtype=bool)
-    is_usable[job.system_slots[ordinal] if job.is_system else list(store.nodes.slot_of.values())] = True
-    volumes = store.volumes.rule(claims_of(job.spec.workload, ordinal))
-    request = replace(request_for(job, view.resources), volumes=volumes)
-    verdicts = filters.verdicts(replace(view, ready=is_usable, present=is_usable), request, view.used)
-    slots: list[int] = np.flatnonzero(verdicts == filters.FITS).tolist()
-    return slots
+    with placeholders.lent(job, ordinals, [*placeholders.shared(job), *placeholders.lower(job)]):
+        if not nodes_with_room(store, previous, ordinals[0]):
+            return False
+        slots = nodes_with_room(store, job, ordinals[0])[: NODES_MAX + count]
+        free = (store.precedence.available_to(job, ordinals[0], slot, now_ms) for slot in slots)
+        fits = any(total >= count for total in accumulate(capacity.fit_count(job, count) for capacity in free))
+    return not (fits and placeholders.has_quota(job, ordinals))
 
 
 def rollback_target(store: StateStore, job: JobRecord) -> Revision | None:

@@ -16,7 +16,7 @@ from scheduler.engine.rules import selectors, taints
 from scheduler.engine.rules.selectors import Mask
 from scheduler.model.types import ResolvedJob
 from scheduler.state.blame import WorkingOn
-from scheduler.state.holds import NOMINATED
+from scheduler.state.capacity.holds import NOMINATED
 from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import IS_LIVE, NONE
 from scheduler.state.tables.jobs import JobRecord

@@ -22,9 +22,10 @@ from scheduler.model.provisional import is_provisional
 from scheduler.model.types import AllocationState, Exit, ExitReason, TaintEffect
 from scheduler.state.apply.placement.surplus import defer_stop
 from scheduler.state.blame import WorkingOn
-from scheduler.state.holds import NOMINATED, HoldKind
+from scheduler.state.capacity.holds import NOMINATED
 from scheduler.state.results import Change
 from scheduler.state.store import StateStore
+from scheduler.state.tables.allocations import NONE
 
 
 def keep_copies(store: StateStore, slot: int, index: int) -> list[Change]:
@@ -71,7 +72,8 @@ def _accept_success(store: StateStore, row: int, index: int) -> Change:
     for promoted in (max(chain, key=lambda other: attempts.attempt[other]), row):
         if promoted != job.newest_row(ordinal):
             store.promote(promoted)
-    store.holds.release(job, (*NOMINATED, HoldKind.RESTART), ordinals=(ordinal,))
+    store.holds.release(job, NOMINATED, ordinals=(ordinal,))
+    store.retention.release(job, ordinal)
     return _event(store, "succeeded", row, wanted, index)
 
 
@@ -172,6 +174,7 @@ def _regains_quota(store: StateStore, row: int) -> bool:
     needed, newest = Counter(attempts.usage(row)), job.newest_row(attempts.ordinal[row])
     if store.is_live(newest):
         needed -= Counter(attempts.usage(newest))
+    needed -= Counter(store.placeholders.place_of(job, attempts.ordinal[row], NONE))
     return row not in attempts.uncharged or not store.namespaces.shortfalls(job.namespace, needed)
 
 
@@ -183,7 +186,7 @@ def _keep(store: StateStore, row: int, replacements: list[int], index: int) -> C
         store.uncharge(replacement)
     attempts.stop_index[row] = 0
     store.promote(row)
-    store.holds.release(job, (*NOMINATED, HoldKind.RESTART), ordinals=(attempts.ordinal[row],))
+    store.holds.release(job, NOMINATED, ordinals=(attempts.ordinal[row],))
     if attempts.priority[row] != job.spec.priority:
         store.update_priority(job)
     store.nodes.touch_stops(attempts.node[row], index)

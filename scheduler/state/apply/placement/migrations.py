@@ -26,7 +26,8 @@ from scheduler.model.containers.task import is_pod
 from scheduler.model.migration import RESTART, STOP_START, WHY_CHARS_MAX, Migration, MigrationReport, Phase, Step
 from scheduler.model.shares import is_within_share, namespace_of
 from scheduler.model.types import AllocationState, RestartPolicy
-from scheduler.state.apply.placement.plan_apply import bind_event, check_rules, ignoring_attempts
+from scheduler.state.apply.placement.checks import check_rules, ignoring_attempts
+from scheduler.state.apply.placement.plan_apply import bind_event
 from scheduler.state.apply.placement.preemption import Rejection
 from scheduler.state.blame import WorkingOn
 from scheduler.state.evaluations import next_attempt

@@ -2,7 +2,7 @@
 
 A planner chooses the victims (`scheduler.planner.preemption`). Apply checks them again, orders them to stop and
 *nominates* the node for the allocation, like Kubernetes' `nominatedNodeName`. The nomination is a hold
-(`scheduler.state.holds`), so equal and lower priorities cannot take the capacity. Once the victims have exited, a
+(`scheduler.state.capacity`), so equal and lower priorities cannot take the capacity. Once the victims have exited, a
 second plan places the allocation.
 
 Placing it in the same entry would be simpler, but would overfill the node: a victim runs until its grace period ends,
@@ -16,7 +16,7 @@ import numpy as np
 
 from scheduler.model.commands import Placement
 from scheduler.model.types import AllocationState
-from scheduler.state.claims import FreeCapacity
+from scheduler.state.capacity.free import FreeCapacity
 from scheduler.state.results import Change
 from scheduler.state.store import StateStore
 from scheduler.state.tables.jobs import JobRecord
@@ -26,16 +26,16 @@ Rejection = tuple[str, str]
 
 
 def available_for(
-    store: StateStore, job: JobRecord, ordinal: int, placement: Placement, count: int = 1
+    store: StateStore, job: JobRecord, ordinal: int, placement: Placement, now_ms: int, count: int = 1
 ) -> FreeCapacity:
     """Return what is free on a node for a placement, or `count` of a gang, once the victims have exited."""
     victims = None if placement.victims is None else victims_of(store, placement)
     slot = store.nodes.slot_of[placement.node]
-    return store.holds.available_to(job, ordinal, slot, store.command_time_ms, victims=victims, count=count)
+    return store.precedence.available_to(job, ordinal, slot, now_ms, victims=victims, count=count)
 
 
 def check_capacity(
-    store: StateStore, job: JobRecord, ordinal: int, placement: Placement, others: int
+    store: StateStore, job: JobRecord, ordinal: int, placement: Placement, now_ms: int, others: int = 0
 ) -> Rejection | None:
     """Check amounts, GPUs, exclusive CPUs and ports for one allocation and `others` more of its gang."""
     capacities, slot = store.nodes.capacities, store.nodes.slot_of[placement.node]
@@ -43,16 +43,14 @@ def check_capacity(
     is_simple = not needs_more and slot not in store.holds.on
     if is_simple and capacities.fits(slot, store.nodes.vector(job.need), capacities.allocated[slot]):
         return None  # the usual case needs no working copy of the node's capacity
-    if placement.victims is None and store.restart_holds.is_capacity_ample(job, slot, others + 1):
-        return None
-    return available_for(store, job, ordinal, placement, others + 1).check(job, others + 1)
+    return available_for(store, job, ordinal, placement, now_ms, others + 1).check(job, others + 1)
 
 
 def check_victims(store: StateStore, job: JobRecord, placement: Placement) -> Rejection | None:
     """Check that the job may preempt the placement's victims."""
     if placement.victims is None:
         return None
-    if job.spec.preemption == "Never":
+    if job.spec.preemption == "Never" and (placement.victims or not job.replaces):
         return "may-not-preempt", "the job's preemptionPolicy is Never"
     slot, attempts = store.nodes.slot_of[placement.node], store.attempts
     for (allocation, epoch), row in zip(placement.victims, victims_of(store, placement), strict=True):

@@ -6,7 +6,7 @@ until it is placed, and no later job of its priority takes them over. Each node 
 
 Reserved capacity is idle, so five rules limit the cost:
 
-- Other work may use the capacity that the job will not need (`scheduler.state.spare`).
+- Other work may use the capacity that the job will not need (`scheduler.state.capacity.spare`).
 - Most large batch jobs find a gap by themselves, and get some time to do so (`ReservationPass._delay_ms`).
 - In an old backlog, a *cooldown* separates the largest reservations (`ReservationPass._cooldown_ms`).
 - A reservation does not wait for services, or for batch work that will not end soon (`Estimates.may_end`).
@@ -36,7 +36,6 @@ from msgspec.structs import replace
 
 from scheduler.engine import filters
 from scheduler.engine.constraints import colocation_domains, has_workload_rules
-from scheduler.engine.profiles import BUILT_IN, profile_name
 from scheduler.engine.rules.selectors import Int64s
 from scheduler.engine.rules.topology_spread import hard
 from scheduler.errors import JobError
@@ -45,13 +44,14 @@ from scheduler.model.containers.task import has_empty_dir
 from scheduler.model.types import NO_CRON, RestartPolicy
 from scheduler.state.apply.clock_steps import STEP_MS
 from scheduler.state.apply.jobs import gang_lifecycle
-from scheduler.state.apply.placement import plan_apply, system_claims
+from scheduler.state.apply.placement import checks
 from scheduler.state.blame import WorkingOn
-from scheduler.state.claim_quota import ClaimQuota
-from scheduler.state.claims import FreeCapacity
+from scheduler.state.capacity import expiry, system_claims
+from scheduler.state.capacity.free import FreeCapacity
+from scheduler.state.capacity.holds import Hold, HoldKind, Reservation
+from scheduler.state.capacity.precedence import is_stalled_before
 from scheduler.state.estimates import LONG_RUN_MS, NEVER
 from scheduler.state.evaluations import due_ms
-from scheduler.state.holds import SHARED, Hold, HoldKind, Reservation, is_stalled_before
 from scheduler.state.results import Change, Result
 from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import NONE
@@ -77,8 +77,6 @@ UNUSED_MS: Final = 300_000
 """How long a job has to use its reservation, once the work that was in its way has ended."""
 PAUSE_MS: Final = 1_800_000
 """After an unused reservation has expired, the job's wait starts again this much later."""
-RULES_WAIT_MS: Final = 300_000
-"""How long a restart hold waits for affinity and spread to admit it. The workloads it needs may be restarting too."""
 RESERVATIONS_MAX: Final = 16
 """How many pools can have a reservation at once. Every pass and every scheduling cycle examines them all."""
 JOBS_MAX: Final = 256
@@ -94,16 +92,17 @@ NODES_MAX: Final = 64
 
 
 def reserve(store: StateStore, index: int, command: Reserve) -> Result:
-    """Refresh failure records, release incomplete gangs and useless holds, and reserve capacity for a starving job."""
+    """Refresh failure records, release incomplete gangs and unused placeholders, and reserve for a starving job."""
     store.failures.refresh(command.time_ms)
     changes: list[Change] = []
     try:
         for gang, action in _gang_actions(store, command.time_ms):
             with WorkingOn(gang.id):
                 changes += gang_lifecycle.apply_gang_action(store, gang, action, index, command.time_ms)
-        for job, ordinals in _useless_restart_holds(store, command.time_ms):
-            with WorkingOn(job.id):
-                store.holds.release(job, (HoldKind.RESTART,), ordinals=ordinals)
+        for job, unused in list(expiry.unused(store, command.time_ms, excluded_nodes)):
+            for placeholder in unused:
+                store.placeholders.remove(placeholder)
+            store.jobs.unblock_events += 1
             changes.append(("hold-released", {"index": index, "job": job.id}))
         for feature in store.features:
             changes.extend(feature.refresh(index, command.time_ms))
@@ -163,10 +162,9 @@ class ReservationPass:
 
     def __init__(self, store: StateStore, now_ms: int, delay_ms: int) -> None:
         self._store = store
-        self._quota = ClaimQuota(store)
         self._now_ms = now_ms
         self._delay_max_ms = delay_ms
-        self._capacity_of = cache(store.holds.total_capacity)
+        self._capacity_of = cache(store.precedence.total_capacity)
         self.next_ms = NEVER
         self.turns = 1
 
@@ -177,7 +175,8 @@ class ReservationPass:
         actions, decision = list(_gang_actions(store, now_ms)), self.decide()
         is_due = bool(actions) or decision != Decision() or store.failures.is_outdated(now_ms)
         is_due = is_due or any(feature.needs_refresh(now_ms) for feature in store.features)
-        return Reserve(now_ms, self._delay_max_ms) if _useless_restart_holds(store, now_ms) or is_due else None
+        has_unused = any(expiry.unused(store, now_ms, excluded_nodes))
+        return Reserve(now_ms, self._delay_max_ms) if has_unused or is_due else None
 
     def decide(self) -> Decision:
         """Decide on at most one change to the reservations. Further changes are left to the next pass.
@@ -210,7 +209,7 @@ class ReservationPass:
         """Return whether the holder can still use its reservation, and the reserved nodes will have room for it."""
         store, job = self._store, reservation.job
         ordinals = [hold.ordinal for hold in reservation.holds]
-        if store.holds.has_bookings(job) or not _may_be_placed(store, self._quota, job, ordinals):
+        if store.holds.has_bookings(job) or not _may_be_placed(store, job, ordinals):
             return False
         if not np.isin([hold.slot for hold in reservation.holds], _nearest_nodes(store, job)).all():
             return False
@@ -247,18 +246,20 @@ class ReservationPass:
         `turns` is the length of the caller's rotation. See `_pages`.
         """
         store = self._store
-        if job.spec.gang and _uses_plugins(store, job):
+        if job.spec.gang and store.uses_plugins(job):
             return None  # nothing tells which nodes a plugin's filter accepts
         if _members_constrain_each_other(job):
-            return self._find_holds_within_rules(job, ordinals, turns)
+            with store.placeholders.lent(job, ordinals):
+                return self._find_holds_within_rules(job, ordinals, turns)
         choices = [ordinals]
         if job.is_pinned and not job.spec.gang:
             # Each allocation needs its own node. The first one's node may never have room, so try others too.
             others, turns = self._pages(sorted(_pending_ordinals(store, job))[1:], size=1, outer_turns=turns)
             choices += [[other] for other in others if self._is_reached(due_ms(job, store.attempts, other) or 0)]
         for choice in choices:
-            slots, _ = self._pages(_usable_nodes(store, job, choice[0]), NODES_MAX + len(choice), turns)
-            if _uses_plugins(store, job):
+            with store.placeholders.lent(job, choice):
+                slots, _ = self._pages(_usable_nodes(store, job, choice[0]), NODES_MAX + len(choice), turns)
+            if store.uses_plugins(job):
                 # Apply cannot run a plugin's filter, but the filter must have rejected the nodes that have room now.
                 slots = [slot for slot in slots if FreeCapacity(store.nodes, store.attempts, slot).check(job)]
             may_end = partial(self._may_end, _waiting_since_ms(store, job, choice))
@@ -301,7 +302,7 @@ class ReservationPass:
         job that fits nowhere do not use up the pass.
         """
         store, overdue = self._store, []
-        nominated = dict.fromkeys(job.number for job, _ in store.holds.nominations())
+        nominated = dict.fromkeys(job.number for job, _ in store.precedence.nominations())
         claimants = system_claims.claimants(store)
         for job in chain.from_iterable(map(store.revisions.waiting, jobs)):
             with store.jobs.guard(job, "reserving capacity"):
@@ -310,15 +311,17 @@ class ReservationPass:
                 ordinals = _next_ordinals(store, job)
                 since_ms = _waiting_since_ms(store, job, ordinals)
                 delay_ms = max(WAITED_MS, self._delay_ms(job, len(ordinals)))
-                if self._is_reached(since_ms + delay_ms) and _may_be_placed(store, self._quota, job, ordinals):
+                if self._is_reached(since_ms + delay_ms) and _may_be_placed(store, job, ordinals):
                     overdue.append((-job.spec.priority, since_ms, job.number, ordinals))
         classes: dict[Hashable, tuple[JobRecord, list[int]]] = {}
         for _, _, number, ordinals in sorted(overdue):
-            job = store.revisions.record(store.jobs.by_number[number], ordinals[0])
+            job = store.revisions.planned(store.jobs.by_number[number], ordinals[0])
             with store.jobs.guard(job, "reserving capacity"):
-                is_unique = job.is_pinned or store.jobs.depends_on_workloads(job) or store.failures.of(job)
+                is_unique = (
+                    job.is_pinned or job.replaces or store.jobs.depends_on_workloads(job) or store.failures.of(job)
+                )
                 fit = job.feasibility_key, len(ordinals), job.spec.priority, job.spec.preemption
-                key = (number, job.revision_start) if is_unique or _uses_plugins(store, job) else fit
+                key = (number, job.revision_start, job.replaces) if is_unique or store.uses_plugins(job) else fit
                 classes.setdefault(key, (job, ordinals))
         return list(classes.values())
 
@@ -516,53 +519,6 @@ def _usable_nodes(store: StateStore, job: JobRecord, ordinal: int) -> list[int]:
     return list(slots.tolist())
 
 
-def _useless_restart_holds(store: StateStore, now_ms: int) -> list[tuple[JobRecord, list[int]]]:
-    """Return the restart holds to release, as (job, ordinals).
-
-    Most rules for a hold are checked whenever it is read. The expensive ones are checked only here.
-    """
-    useless = []
-    for job, _ in store.holds.restarting():
-        with store.jobs.guard(job, "checking its holds"):
-            excluded, ordinals = cache(partial(excluded_nodes, store)), []
-            for hold in store.holds.of(job.number, HoldKind.RESTART):
-                holder = store.revisions.record(job, hold.ordinal)
-                if hold.ordinal != SHARED and _is_useless(store, holder, hold, excluded(holder), now_ms):
-                    ordinals.append(hold.ordinal)
-            if store.holds.shared(job) and _are_shared_holds_useless(store, job, now_ms):
-                ordinals.append(SHARED)
-        if ordinals:
-            useless.append((job, ordinals))
-    return useless
-
-
-def _are_shared_holds_useless(store: StateStore, job: JobRecord, now_ms: int) -> bool:
-    """Return whether a job needs its shared holds no longer, or has not used them in time. See `_is_useless`."""
-    changed_ms = max(hold.since_ms for hold in store.holds.shared(job).values())
-    is_overdue = now_ms >= store.blind_time.deadline_ms(changed_ms, job.spec.update.deadline_ms + RULES_WAIT_MS)
-    return is_overdue or job.is_system or not store.restart_holds.shared.are_awaited(job)
-
-
-def _is_useless(store: StateStore, job: JobRecord, hold: Hold, excluded: list[int], now_ms: int) -> bool:
-    """Return whether a restart hold keeps capacity on a node to which its allocation will not return."""
-    if not store.restart_holds.is_awaited(job, hold):
-        return True
-    if (due_ms(job, store.attempts, hold.ordinal) or 0) > now_ms:
-        return False  # the node may become usable before the backoff ends
-    if hold.slot in excluded and store.failures.penalties(job, hold.ordinal).get(hold.slot, 0) >= 0:
-        return True  # the job keeps failing there, and waits for another node
-    after_ms = partial(store.blind_time.deadline_ms, store.attempts.ended_ms[hold.predecessor_row(job)])
-    # Two jobs that have outgrown their nodes may each need the other's place. So a hold that does not suffice ends,
-    # but only after the rollout has stalled and there was time to roll it back.
-    is_overdue = now_ms >= after_ms(job.spec.update.deadline_ms + RULES_WAIT_MS) and not job.is_pinned
-    if is_overdue and (_uses_plugins(store, job) or not store.restart_holds.is_usable(job, hold)):
-        return True
-    may_roll_back = job.rollout.is_active and job.spec.update.auto_rollback
-    if may_roll_back or now_ms < after_ms(RULES_WAIT_MS) or hold.slot in store.nodes.removed:
-        return False
-    return plan_apply.check_constraints(store, job, store.nodes.names[hold.slot]) is not None
-
-
 def bookings_in_the_way(store: StateStore, now_ms: int, select: Callable[[JobRecord], bool]) -> list[JobRecord]:
     """Return the selected jobs whose bookings alone keep a starving job off its reserved nodes, oldest first."""
     numbers: dict[int, None] = {}
@@ -578,7 +534,7 @@ def _booked_ahead_of(
 ) -> Iterator[int]:
     """Yield the numbers of the selected jobs with bookings on a reserved node where only bookings are in the way."""
     holds, job = store.holds, reservation.job
-    outranks = holds.outranking(job)
+    outranks = store.precedence.outranking(job)
 
     def is_selected(number: int) -> bool:
         return select(store.jobs.by_number[number]) and outranks(number)
@@ -586,7 +542,7 @@ def _booked_ahead_of(
     for slot, count in Counter(hold.slot for hold in reservation.holds).items():
         free = FreeCapacity(store.nodes, store.attempts, slot)
         if free.check(job, count) is None:
-            free.take(holds.booked_against(job, slot, now_ms, is_selected))
+            free.take(store.precedence.booked_against(job, slot, now_ms, is_selected))
             if free.check(job, count) is not None:
                 yield from (holder.number for holder, _ in holds.bookings_on(slot, NEVER, is_selected))
 
@@ -623,14 +579,11 @@ def excluded_nodes(store: StateStore, job: JobRecord, unusable: Sequence[int] = 
     if slots and has_empty_dir(job.spec.workload.task):
         if job.policy is not RestartPolicy.NEVER:
             slots = [slot for slot in slots if store.failures.suspects_node(job, slot)]
-        holds = store.holds.of(job.number, HoldKind.RESTART)
-        with_volumes = dict.fromkeys(hold.slot for hold in holds if _has_volumes_waiting(store, job, hold))
+        rows = map(job.newest_row, store.placeholders.owners(job))
+        ended = (row for row in rows if row != NONE and not store.is_live(row))
+        with_volumes = {store.attempts.node[row]: None for row in ended if passes_on_volumes(store, row, job.spec)}
         slots = [slot for slot in slots if slot not in with_volumes]
     return slots if slots and _choose_nodes(store, job, [0], [*slots, *unusable]) is not None else []
-
-
-def _has_volumes_waiting(store: StateStore, job: JobRecord, hold: Hold) -> bool:
-    return store.restart_holds.is_awaited(job, hold) and passes_on_volumes(store, hold.predecessor_row(job), job.spec)
 
 
 def _reservation_of(
@@ -646,6 +599,9 @@ def _start_ms(store: StateStore, job: JobRecord, reserved: Sequence[Hold], now_m
     estimates, start_ms = store.estimates, now_ms
     for slot, count in Counter(hold.slot for hold in reserved).items():
         lacking = count * np.array(estimates.need(job)) - estimates.free(slot)
+        for row in (job.newest_row(hold.ordinal) for hold in reserved if job.replaces):
+            if row != NONE and store.attempts.node[row] == slot:
+                lacking -= estimates.held_by(row)
         ends = (
             (now_ms if _is_victim(store, job, row) else estimates.expected_end_ms(row, now_ms), row)
             for row in store.nodes.rows[slot]
@@ -663,7 +619,8 @@ def _start_ms(store: StateStore, job: JobRecord, reserved: Sequence[Hold], now_m
 def _will_fit(store: StateStore, reservation: Reservation, may_end: Callable[[int], bool], now_ms: int) -> bool:
     """Return whether a reservation can still be met. A higher-priority service may have taken its capacity."""
     job, reserved = reservation.job, Counter(hold.slot for hold in reservation.holds)
-    with store.jobs.guard(job, "reserving capacity"):
+    ordinals = [hold.ordinal for hold in reservation.holds]
+    with store.jobs.guard(job, "reserving capacity"), store.placeholders.lent(job, ordinals):
         return all(
             _eventual_fit_count(store, job, slot, count, may_end, now_ms) == count for slot, count in reserved.items()
         )
@@ -689,21 +646,16 @@ def starving(
             and only(job)
         ):
             overdue.append((-job.spec.priority, began_ms, job.number))
-    nominated = dict.fromkeys(job.number for job, _ in store.holds.nominations())
-    quota = ClaimQuota(store)
+    nominated = dict.fromkeys(job.number for job, _ in store.precedence.nominations())
     oldest = (jobs.by_number[number] for _, _, number in heapq.nsmallest(JOBS_MAX, overdue))
     for job in chain.from_iterable(map(store.revisions.waiting, oldest)):
         if job.number in nominated:
             continue  # it is already waiting for victims to exit
-        if _uses_plugins(store, job):
+        if store.uses_plugins(job):
             continue  # a plugin's filter might reject the nodes
         ordinals = _next_ordinals(store, job)
-        if _last_progress_ms(store, job, ordinals) <= since_ms and _may_be_placed(store, quota, job, ordinals):
+        if _last_progress_ms(store, job, ordinals) <= since_ms and _may_be_placed(store, job, ordinals):
             yield job, ordinals
-
-
-def _uses_plugins(store: StateStore, job: JobRecord) -> bool:
-    return profile_name(store.profiles.selected, job.spec.profile, job.namespace) not in BUILT_IN
 
 
 def _pending_ordinals(store: StateStore, job: JobRecord) -> Iterator[int]:
@@ -727,11 +679,11 @@ def _last_progress_ms(store: StateStore, job: JobRecord, ordinals: Sequence[int]
     return max([placed_ms, *(due_ms(job, store.attempts, ordinal) or 0 for ordinal in ordinals)])
 
 
-def _may_be_placed(store: StateStore, quota: ClaimQuota, job: JobRecord, ordinals: Sequence[int]) -> bool:
+def _may_be_placed(store: StateStore, job: JobRecord, ordinals: Sequence[int]) -> bool:
     """Return whether free capacity would be of use to these allocations."""
     if job.spec.gang and store.has_stopping_member(job):
         return False  # the reservation would cover only part of the gang
-    return quota.covers(job, ordinals)
+    return store.placeholders.has_quota(job, ordinals)
 
 
 def _began_ms(job: JobRecord) -> int:
@@ -778,7 +730,8 @@ def _holds_on(
     for slot in slots:
         generation = store.nodes.entries[slot].generation
         remaining = ordinals[len(reserved) :]
-        fitting = remaining[: _eventual_fit_count(store, job, slot, len(remaining), may_end, now_ms)]
+        with store.placeholders.lent(job, ordinals if job.per_node.get(slot) or slot in store.placeholders.on else ()):
+            fitting = remaining[: _eventual_fit_count(store, job, slot, len(remaining), may_end, now_ms)]
         reserved += [Hold(HoldKind.RESERVATION, slot, ordinal, job.version, generation) for ordinal in fitting]
         if len(reserved) == len(ordinals):
             return tuple(reserved)
@@ -803,15 +756,15 @@ def _eventual_fit_count(
             ends = _is_victim(store, job, row) or (ends and may_end(row) and not is_stalled_before(owner, job))
         if ends or store.attempts.stop_index[row]:
             leaving.append(row)
-    free = store.holds.eventually_available_to(job, slot, leaving)
+    claims = {}
     if system_claims.is_preceded_on(store, job, slot):
-        claims = plan_apply.system_claims_on(store, slot, now_ms)
-        free.take(system_claims.respected_by(store, job, slot, claims, now_ms).values())
-    return free.fit_count(job, limit)
+        with store.placeholders.ledger.suspended(slot):
+            claims = system_claims.respected_by(store, job, slot, checks.system_claims_on(store, slot, now_ms), now_ms)
+    return store.precedence.eventual_fit_count(job, slot, leaving, limit, claims.values())
 
 
 def _is_victim(store: StateStore, job: JobRecord, row: int) -> bool:
     """Return whether the job can count on preempting an attempt."""
     if store.attempts.priority[row] >= job.spec.priority:
         return False
-    return store.holds.may_preempt(job, store.job_of(row))
+    return store.precedence.may_preempt(job, store.job_of(row))

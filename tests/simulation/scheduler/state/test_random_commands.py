@@ -90,7 +90,7 @@ def _step(walk: RandomCommands, rng: random.Random) -> None:
 
 INVARIANTS = (
     RandomCommands.the_twins_agree,
-    RandomCommands.a_namespace_has_what_its_live_attempts_have,
+    RandomCommands.a_namespace_has_what_its_live_attempts_and_placeholders_have,
     RandomCommands.allocated_capacity_matches_the_attempts,
     RandomCommands.the_queues_hold_exactly_what_the_rule_says,
     RandomCommands.each_node_is_told_to_run_or_to_stop_everything_it_holds,

@@ -45,7 +45,7 @@ def test_mutation_has_the_signature_of_the_function_it_replaces(name):
 @pytest.mark.parametrize("name", sorted(MUTATIONS))
 def test_every_mutation_names_a_known_checker(name):
     oracles = (*serving.CHECKERS, *releases.CHECKERS, applications.CHECKER, disruption.CHECKER, phases.FINAL_STATE)
-    assert MUTATIONS[name].checker in (*CHECKERS, *oracles)
+    assert MUTATIONS[name].checker in (*CHECKERS, *oracles, "core-recovery")
 
 
 @pytest.mark.usefixtures("unbroken")

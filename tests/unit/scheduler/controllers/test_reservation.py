@@ -13,7 +13,6 @@ from scheduler.jobspec.schema import REQUIRED
 from scheduler.model import commands
 from scheduler.model.types import Gpus, ResolvedJob
 from scheduler.planner.planner import Planner
-from scheduler.state.apply.placement import system_claims
 from scheduler.state.apply.placement.reservation import (
     CLASSES_MAX,
     JOBS_MAX,
@@ -24,6 +23,7 @@ from scheduler.state.apply.placement.reservation import (
     WAITED_MS,
     reservation_due,
 )
+from scheduler.state.capacity import system_claims
 from scheduler.state.estimates import LONG_RUN_MS
 from tests.support.scheduler.scheduler_world import BAD, STOPPED, SchedulerWorld, job
 from tests.support.scheduler.state_queries import job_detail

@@ -37,6 +37,7 @@ from scheduler.model.types import (
     WeightedNodeTerm,
 )
 from scheduler.planner.planner import Planner
+from scheduler.state.apply.jobs.deployment import rollout_due
 from scheduler.state.apply.placement.moves import STALLED_MS
 from scheduler.state.apply.placement.reservation import WAITED_MS
 from testbed.clusters.dev_cluster import EXAMPLES
@@ -391,6 +392,22 @@ def test_several_moves_make_room_and_the_node_is_kept_meanwhile(request_: dict[s
 def test_ineligible_requests_move_nothing(small: dict[str, Any], large: dict[str, Any]) -> None:
     assert not split(small, large).planned().moves
     assert split(small, large).apply(split().command()).code == "round-outdated"
+
+
+def test_defragmentation_makes_room_for_a_replacement_while_its_copy_keeps_running() -> None:
+    cluster = Cluster("ab", "defragment")
+    cluster.put("small", "ab", cpu_millicores=1000)
+    cluster.put("large", "a", cpu_millicores=2500)
+    cluster.submit(job("large", cpu_millicores=3500))
+    cluster.now_ms += WAITED_MS
+    assert not cluster.place()
+    assert cluster.formatted("default/large.0").state == "running"
+    assert cluster.round() == 1
+    command = rollout_due(cluster.state.store, cluster.now_ms)[0]
+    assert command is not None
+    cluster.apply(command)
+    cluster.ends("default/large.0", STOPPED)
+    assert cluster.place()
 
 
 def test_no_defragmentation_too_early_needlessly_or_for_a_stopped_job() -> None:

@@ -17,7 +17,7 @@ from scheduler.model.commands import Placement, Plan, RegisterNode, Reserve, Set
 from scheduler.model.types import Gpus, ResolvedJob
 from scheduler.planner.inflight import AttemptKey
 from scheduler.planner.planner import Planner
-from scheduler.state.holds import HoldKind
+from scheduler.state.capacity.holds import HoldKind
 from tests.support.scheduler.scheduler_world import BAD, GIB, SchedulerWorld, job
 
 ON_FIRST_NODE = (("skerry/node", node_name(0)),)
@@ -91,7 +91,8 @@ def test_new_jobs_keep_both_paths_beside_a_hold_and_leave_its_capacity_alone(kin
         cluster.now_ms += 15_000
         cluster.apply(Reserve(cluster.now_ms))
     check_plain_jobs(cluster)
-    assert cluster.state.store.holds.slots((kind,)) == [0]
+    store = cluster.state.store
+    assert (list(store.placeholders.on) if kind is HoldKind.RESTART else store.holds.slots((kind,))) == [0]
     cluster.settle()
     assert not cluster.planner.plan_new_job(job("intruder", node_selector=ON_FIRST_NODE), cluster.now_ms).placements
 
@@ -177,8 +178,8 @@ def test_restart_hold_during_a_rollout_leaves_both_paths_to_a_namespace_with_a_q
     for _ in range(2):  # only the failure of the new revision has a backoff
         cluster.ends("default/web.1", BAD)
         cluster.settle()
-    [(holder, _)] = cluster.state.store.holds.restarting()
-    assert holder.rollout.is_active
+    [number] = cluster.state.store.placeholders.by_job
+    assert cluster.state.store.jobs.by_number[number].rollout.is_active
     check_plain_jobs(cluster)
 
 

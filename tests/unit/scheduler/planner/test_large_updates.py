@@ -1,4 +1,4 @@
-"""A large job is updated without reading all restart holds in each cycle, and still respects them."""
+"""A large job is updated without reading all placeholders in each cycle, and keeps its places."""
 
 from __future__ import annotations
 
@@ -9,9 +9,8 @@ from typing import Any
 import pytest
 
 from scheduler.model import commands
-from scheduler.planner import large_updates
 from scheduler.planner.planner import Planner
-from scheduler.state import restart_holds
+from scheduler.state.capacity import placeholders, retention
 from tests.support.scheduler.scheduler_world import STOPPED, SchedulerWorld, job
 
 PER_NODE = 4
@@ -20,7 +19,7 @@ UPDATE = {"A": "b"}
 
 @pytest.fixture(autouse=True)
 def low_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(large_updates, "SMALL_JOB_MAX", 8)
+    monkeypatch.setattr(placeholders, "LENT_MAX", 8)
 
 
 def updated(replicas: dict[str, int], spare_millicores: int = 0) -> SchedulerWorld:
@@ -75,7 +74,7 @@ def test_work_per_replacement_does_not_grow_with_the_holds(spare_millicores: int
 
 @pytest.mark.parametrize("holds_max", [10, 1024], ids=["shared", "own"])
 def test_updated_jobs_keep_their_places_on_a_full_cluster(holds_max: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(restart_holds, "UPDATED_MAX", holds_max)
+    monkeypatch.setattr(retention, "OWNERS_MAX", holds_max)
     replicas = {"web": 40, "api": 20, "db": 4}
     world = updated(replicas)
     world.submit(job("waiting"))
@@ -90,8 +89,7 @@ def test_growing_job_leaves_the_places_of_another_replicas_job() -> None:
 
 
 @pytest.mark.parametrize(("priority", "overtaken_max"), [(0, 60), (1, 0)])
-def test_other_jobs_get_their_turn(priority: int, overtaken_max: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(large_updates, "CYCLES_MAX", 2)
+def test_other_jobs_get_their_turn(priority: int, overtaken_max: int) -> None:
     world = updated({"web": 120}, spare_millicores=1000)
     world.submit(job("other", priority=priority))
     assert place_all(world).index("other") <= overtaken_max

@@ -19,10 +19,12 @@ from scheduler.model import commands
 from scheduler.model.types import Cpus, Gpus, Limits, ResolvedJob
 from scheduler.planner.planner import MOVE_SEARCHES_MAX, Planner, SchedulingCycle
 from scheduler.planner.system_claims import NODES_PER_REFRESH
+from scheduler.state.apply.jobs.deployment import rollout_due
 from scheduler.state.apply.placement.reservation import WAITED_MS
+from scheduler.state.capacity.spare import least_supplied
 from scheduler.state.estimates import LONG_RUN_MS
-from scheduler.state.spare import least_supplied
 from tests.support.budget import seeds
+from tests.support.scheduler.inherited_places import stopping
 from tests.support.scheduler.scheduler_world import MIB, OK, STOPPED, job
 from tests.support.scheduler.traced_world import TracedWorld
 
@@ -474,19 +476,18 @@ def test_replacement_does_not_wait_for_another_victim(device: str, fields: dict[
 
 
 @pytest.mark.parametrize("gang", [False, True])
-@pytest.mark.usefixtures("stops_without_a_place")
 def test_replacement_grows_only_into_what_a_nomination_will_not_need(gang: bool) -> None:
     world = Cluster("a1")
     world.run(sized("web", 200, gang=gang), sized("victim", 300, priority=-1))
     world.run(sized("queued", 700))
-    world.submit(sized("web", 400, gang=gang))
-    world.ends("default/web.0", STOPPED)
-    assert world.run() == []
-    assert "capacity on a1 is being freed for default/queued.0" in world.why("web")
-    assert world.plan(world.at("default/web.0", "a1")).refused
-    assert world.run(sized("web", 300, gang=gang)) == ["web.0"]
+    assert world.run(sized("web", 400, gang=gang)) == []
+    assert stopping(world) == ["default/victim.0"]
+    world.submit(sized("web", 300, gang=gang))
     world.ends("default/victim.0", STOPPED)
     assert world.run() == ["queued.0"]
+    world.apply(rollout_due(world.state.store, world.now_ms)[0])
+    world.ends("default/web.0", STOPPED)
+    assert world.run() == ["web.0"]
 
 
 @pytest.mark.parametrize("gang", [False, True])
@@ -496,10 +497,11 @@ def test_growing_replacement_waits_only_for_its_own_victim(gang: bool) -> None:
     world.submit(sized("queued", 600))
     world.run(sized("web", 200, gang=gang), foreign="queued")
     world.run()
-    world.submit(sized("web", 400, gang=gang))
-    world.ends("default/web.0", STOPPED)
-    assert world.run() == []
+    assert world.run(sized("web", 400, gang=gang)) == []
+    assert "default/web.0" not in stopping(world)
     world.ends("default/quick.0", STOPPED)
+    world.apply(rollout_due(world.state.store, world.now_ms)[0])
+    world.ends("default/web.0", STOPPED)
     assert world.run() == ["web.0"]
 
 

@@ -106,6 +106,8 @@ def test_attempt_without_ports_is_an_endpoint_from_its_report_until_its_exit() -
     assert node_detail(restored(world.state), "a1").free_addresses == 4
     world.ends(WEB_0)
     assert addresses(reader) == []
+    assert node_detail(world.state, "a1").free_addresses == 4, "its successor will need it"
+    world.stop("web")
     assert node_detail(world.state, "a1").free_addresses == 5
 
 

@@ -83,7 +83,7 @@ def restart_hold(world: SchedulerWorld) -> HasExpired:
     def is_released() -> bool:
         if (command := reservation_due(store, world.now_ms)) is not None:
             world.apply(command)
-        return not list(store.holds.restarting())
+        return not store.placeholders.by_job
 
     return is_released
 

@@ -122,7 +122,7 @@ def test_shrinking_job_keeps_a_place_for_the_allocation_that_lost_its_node(kind:
 def test_large_shrinking_job_keeps_a_place_only_if_it_needs_one(
     steps: str, expected: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("scheduler.state.restart_holds.UPDATED_MAX", 0)
+    monkeypatch.setattr("scheduler.state.capacity.retention.OWNERS_MAX", 0)
     world = two_nodes(spec(**KINDS["rolling"]), spec("queued"))
     run_steps(world, steps, spec(**KINDS["rolling"] | {"replicas": 1}))
     stop_all(world)
@@ -134,4 +134,4 @@ def test_smaller_revision_keeps_the_rest_of_its_place_for_a_displaced_allocation
     world = two_nodes(spec(**KINDS["batch"]), spec("queued", kind="system"))
     run_steps(world, "drain update", spec(cpu=300, **KINDS["batch"]))
     assert running(world) == ["web", "web"]
-    assert not world.state.store.holds.restarting()
+    assert not world.state.store.placeholders.by_job

@@ -14,13 +14,15 @@ from scheduler.fsm import FSM
 from scheduler.model.commands import Placement
 from scheduler.model.types import Cpus, Gpus, Limits, ResolvedJob
 from scheduler.planner.planner import Planner
-from scheduler.state.holds import BookedNode, Hold, HoldKind, Reservation
+from scheduler.state.capacity.holds import BookedNode, Hold, HoldKind, Reservation
 from scheduler.state.tables.jobs import JobRecord
 from tests.support.budget import sample, seeds
 from tests.support.scheduler.scheduler_world import BAD, GIB, MIB, SchedulerWorld, job
 
 MINUTE_MS = 60_000
 NODES = ("a1", "a2")
+KINDS = [kind for kind in HoldKind if kind is not HoldKind.SYSTEM]
+"""`RESTART` stands for a placeholder."""
 CODES = {
     "cpu": "no-cpu",
     "memory": "no-memory",
@@ -88,7 +90,7 @@ def fill(world: SchedulerWorld, rng: Random, resource: str) -> set[str]:
 
 
 @pytest.mark.parametrize("resource", CODES)
-@pytest.mark.parametrize("kind", [*HoldKind, None])
+@pytest.mark.parametrize("kind", [*KINDS, None])
 def test_holder_still_fits_after_others_have_filled_the_node(kind: HoldKind | None, resource: str) -> None:
     displaced = 0
     for seed in range(4):
@@ -99,12 +101,12 @@ def test_holder_still_fits_after_others_have_filled_the_node(kind: HoldKind | No
             hold(world, holder, kind, "a1", world.now_ms + MINUTE_MS)
         assert fill(world, rng, resource) == {CODES[resource]}, seed
         displaced += len(world.plan(world.at(holder.allocation(0), "a1")).refused)
-        assert not world.state.store.holds.on, "a placement uses up its hold"
+        assert world.state.store.holds.on == world.state.store.placeholders.on == {}, "a placement uses up its hold"
     assert bool(displaced) == (kind is None), "only a job without a hold loses its capacity"
 
 
 @pytest.mark.parametrize("resource", CODES)
-@pytest.mark.parametrize("kind", HoldKind)
+@pytest.mark.parametrize("kind", KINDS)
 def test_release_wakes_a_job_that_the_hold_kept_pending(kind: HoldKind, resource: str) -> None:
     world = cluster(Random(0), "a1")
     holder = submit(world, needing(Random(0), "holder", resource, estimate_ms=MINUTE_MS))
@@ -125,7 +127,8 @@ def test_release_wakes_a_job_that_the_hold_kept_pending(kind: HoldKind, resource
     restored = FSM()
     restored.restore(world.state.index, world.state.term, world.state.freeze().chunks())
     assert restored.store.holds.on == world.state.store.holds.on
-    world.state.store.holds.release(holder)
+    assert restored.store.placeholders.on == world.state.store.placeholders.on
+    world.state.store.release_capacity(holder)
     world.plan()
     assert place_other() == 1
 
@@ -144,7 +147,7 @@ def random_holds(rng: Random, running_max: int, **probe: Any) -> tuple[Scheduler
     for number in range(rng.randint(1, 5)):
         holder = random_job(f"holder{number}", [MINUTE_MS, 5 * MINUTE_MS], replicas=rng.randint(1, 2))
         start_ms = world.now_ms + rng.randint(0, 4) * MINUTE_MS
-        hold(world, holder, rng.choice(list(HoldKind)), rng.choice(NODES), start_ms)
+        hold(world, holder, rng.choice(KINDS), rng.choice(NODES), start_ms)
     return world, random_job("probe", [0, 0, MINUTE_MS, 3 * MINUTE_MS], **probe)
 
 
@@ -157,10 +160,11 @@ def test_planner_places_exactly_what_is_available(seed: int) -> None:
     world, probe = random_holds(Random(seed), 4, replicas=30)
     store, available = world.state.store, Counter[str]()
     for node in NODES:
-        free = store.holds.available_to(probe, 0, store.nodes.slot_of[node], world.now_ms)
-        available[node] = count = free.fit_count(probe, 30)
-        assert free.check(probe, count + 1) is not None
-        assert count == 0 or free.check(probe, count) is None
+        with store.placeholders.lent(probe, (), store.placeholders.lower(probe)):
+            free = store.precedence.available_to(probe, 0, store.nodes.slot_of[node], world.now_ms)
+            available[node] = count = free.fit_count(probe, 30)
+            assert free.check(probe, count + 1) is not None
+            assert count == 0 or free.check(probe, count) is None
 
     placements = plan_for(world, probe)
     assert Counter(placement.node for placement in placements) == available

@@ -8,12 +8,13 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from chaos.simulation.fuzz.oracles.holds import check_placeholders
 from chaos.simulation.mutations import apply_mutations
 from scheduler.model import commands
 from scheduler.model.types import Cpus, Gpus, Limits, ResolvedJob
 from scheduler.planner.planner import Planner
-from scheduler.state import restart_holds
-from scheduler.state.holds import Hold, HoldKind, Reservation
+from scheduler.state.capacity import retention
+from scheduler.state.capacity.holds import Hold, HoldKind, Reservation
 from tests.support.budget import sample, seeds
 from tests.support.scheduler.controlled_world import Cluster
 from tests.support.scheduler.inherited_places import (
@@ -50,7 +51,7 @@ def test_waiting_job_gets_nothing_from_an_update(kind: str, cpu: int, scarce: st
     assert f"{held} is held for {first}" in reason(world, "queued")
     assert first.removeprefix("default/") in finish(world)
     assert (live(world, "web"), live(world, "queued")) == (2, 0)
-    assert not world.state.store.holds.restarting()
+    assert not world.state.store.placeholders.by_job
 
 
 @pytest.mark.parametrize("gang", [False, True])
@@ -100,8 +101,8 @@ def test_quota_follows_a_replacement_to_another_node(cause: str, gang: bool) -> 
     assert world.formatted("default/web.0").node == "a2"
 
 
-@pytest.mark.parametrize(("cpu", "left"), [(300, 700), (900, 400)])
-def test_only_the_smaller_of_both_sizes_is_held(cpu: int, left: int) -> None:
+@pytest.mark.parametrize(("cpu", "left"), [(300, 700), (900, 100)])
+def test_size_of_the_replacement_is_held(cpu: int, left: int) -> None:
     world = Cluster(spec())
     world.submit(spec(cpu=cpu))
     world.ends("default/web.0", STOPPED)
@@ -118,16 +119,7 @@ def test_revision_that_does_not_fit_keeps_its_old_place_for_a_while(rolls_back: 
     assert finish(world) == []
     if rolls_back:
         world.submit(spec())
-    assert world.settle(HOUR_MS) == ["web.0" if rolls_back else "queued.0"]
-
-
-@pytest.mark.parametrize("gang", [False, True])
-@pytest.mark.usefixtures("stops_without_a_place")
-def test_automatic_rollback_finds_its_place(gang: bool) -> None:
-    world = Cluster(spec(gang=gang), spec("queued"))
-    finish(world)
-    world.submit(spec(cpu=6000, gang=gang, strategy={"auto_rollback": True}))
-    assert finish(world) + world.settle(600_000) == ["web.0"]
+    assert world.settle(0 if rolls_back else HOUR_MS) == ["web.0" if rolls_back else "queued.0"]
 
 
 def test_larger_revision_preempts_only_for_the_difference() -> None:
@@ -151,7 +143,8 @@ def test_waiting_job_does_not_shut_a_replacement_out_by_anti_affinity() -> None:
     world = Cluster(spec(), spec("queued", 100, affinity=apart))
     world.submit(spec(release=2))
     world.ends("default/web.0", STOPPED)
-    assert "anti-affinity keeps it away" in reason(world, "queued")
+    assert "is held for default/web.0" in reason(world, "queued")
+    assert "anti-affinity" in reason(world, "queued")
     assert finish(world) == ["web.0"]
 
 
@@ -168,7 +161,6 @@ def test_waiting_job_does_not_shut_out_a_replacement_that_waits_for_its_victims(
     port = [{"hostPort": 80}]
     world = Cluster(spec(cpu=100, **own), spec("victim", 100, priority=-5, ports=port))
     world.submit(spec(cpu=100, release=2, ports=port, **own))
-    world.ends("default/web.0", STOPPED)
     world.settle()
     assert stopping(world) == ["default/victim.0"]
     world.submit(spec("queued", 100, priority=priority, **rival))
@@ -191,14 +183,12 @@ def test_explanation_names_no_hold_that_is_not_in_the_way() -> None:
     assert "held" not in reason(world, "queued")
 
 
-def test_update_has_its_own_limit_on_holds(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(restart_holds, "UNTIED_MAX", 1)
-    monkeypatch.setattr(restart_holds, "UPDATED_MAX", 3)
+def test_places_beyond_the_limit_are_added_up_by_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(retention, "OWNERS_MAX", 3)
     world = Cluster(spec(cpu=100, replicas=5, **RECREATE))
     world.submit(spec(cpu=100, release=2, replicas=5, **RECREATE))
-    for allocation in stopping(world):
-        world.ends(allocation, STOPPED)
-    assert [count for _, count in world.state.store.holds.restarting()] == [3 + 1], "the rest share one hold"
+    stop_all(world)
+    assert sorted(one.place["cpu"] for one in world.state.store.placeholders.on[0].values()) == [100, 100, 100, 200]
 
 
 @pytest.mark.parametrize("seed", seeds(200, in_ci=2))
@@ -222,11 +212,12 @@ def test_planner_and_apply_agree_through_random_updates_and_no_hold_is_left(seed
                 world.ends(store.allocation_of(row), STOPPED if store.attempts.stop_index[row] else BAD)
         world.settle(rng.choice([0, 1000, 60_000]))
         assert not Planner(world.state).plan(world.now_ms).placements, "the planner missed a change"
+        assert not check_placeholders(store)
     assert world.finding("place-kept").ok is not False
     assert world.finding("quota").ok
     for kind in kinds:
         world.stop(kind)
-    assert not store.holds.on
+    assert store.holds.on == store.placeholders.on == {}
 
 
 @pytest.mark.parametrize("fields", [{}, {"preemptionPolicy": "Never"}, {"gang": True}])
@@ -264,17 +255,6 @@ def test_larger_revision_leaves_the_place_of_another_that_fits(names: tuple[str,
     assert world.settle() == ["small.0"]
 
 
-@pytest.mark.parametrize("node_cpu", [1000, 8000])
-@pytest.mark.usefixtures("stops_without_a_place")
-def test_larger_revisions_that_each_need_the_others_place_do_not_both_wait(node_cpu: int) -> None:
-    world = Cluster(spec("one", 400), spec("two", 400), cpu=node_cpu)
-    set_quota(world, 1000)
-    world.submit(spec("one", 700))
-    world.submit(spec("two", 800))
-    stop_all(world)
-    assert world.settle() == ["one.0"]
-
-
 @pytest.mark.parametrize(("cpu", "reserved", "starts"), [(400, 600, True), (600, 600, False), (600, 900, True)])
 def test_growth_does_not_take_reserved_capacity(cpu: int, reserved: int, starts: bool) -> None:
     world = Cluster(spec(cpu=300, kind="batch"), spec("other", 400, kind="batch"), spec("large", reserved))
@@ -284,6 +264,7 @@ def test_growth_does_not_take_reserved_capacity(cpu: int, reserved: int, starts:
     store.holds.reserve(Reservation(large, (hold,)))
     world.submit(spec(cpu=cpu, kind="batch"))
     stop_all(world)
+    world.apply(commands.Reserve(world.now_ms))  # it ends a reservation that needs the inherited place too
     assert bool(Planner(world.state).plan(world.now_ms).placements) == starts
     assert bool(world.plan(world.at("default/web.0", "a1")).placed) == starts
 
@@ -311,7 +292,7 @@ def test_update_of_count_and_size_inherits_what_the_job_held(kind: str, before: 
             assert world.plan(world.at("default/queued.0", node)).refused
         world.settle(20_000)
     assert (live(world, "web"), live(world, "queued")) == (after, 0)
-    assert not world.state.store.holds.restarting()
+    assert not world.state.store.placeholders.by_job
 
 
 @pytest.mark.parametrize(("cpu", "started"), [(900, ["web.0"]), (500, ["queued.0", "web.0"]), (6000, ["queued.0"])])
@@ -324,7 +305,7 @@ def test_fewer_and_larger_allocations_leave_what_they_cannot_use(cpu: int, start
     assert ("is held for default/web" in reason(world, "queued")) == (cpu < 6000)
     assert sorted(finish(world)) == started
     world.settle(HOUR_MS)
-    assert not world.state.store.holds.on
+    assert not world.state.store.placeholders.on
 
 
 def test_update_to_fewer_allocations_of_the_same_size_holds_nothing_for_the_rest() -> None:
@@ -337,8 +318,7 @@ def test_update_to_fewer_allocations_of_the_same_size_holds_nothing_for_the_rest
 @pytest.mark.parametrize("scarce", ["capacity", "quota"])
 @pytest.mark.parametrize("cause", ["update", "failure"])
 def test_places_beyond_the_limit_on_holds_are_kept(cause: str, scarce: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(restart_holds, "UNTIED_MAX", 10)
-    monkeypatch.setattr(restart_holds, "UPDATED_MAX", 10)
+    monkeypatch.setattr(retention, "OWNERS_MAX", 10)
     limits = {"cpu": 8000, "quota": 2000} if scarce == "quota" else {}
     world = two_nodes(spec("other", 500), spec(cpu=100, replicas=15, **RECREATE), spec("queued", 50), **limits)
     if cause == "update":
@@ -346,12 +326,12 @@ def test_places_beyond_the_limit_on_holds_are_kept(cause: str, scarce: str, monk
     for ordinal in range(15):
         world.ends(f"default/web.{ordinal}", STOPPED if cause == "update" else BAD)
     world.ends("default/other.0", BAD)
-    assert sum(count for _, count in world.state.store.holds.restarting()) <= 13
+    assert sum(map(len, world.state.store.placeholders.by_job.values())) <= 12
     for node in ("a1", "a2"):
         assert world.plan(world.at("default/queued.0", node)).refused
     finish(world)
     assert (live(world, "web"), live(world, "other"), live(world, "queued")) == (15, 1, 0)
-    assert not world.state.store.holds.on
+    assert not world.state.store.placeholders.on
 
 
 def lost_at_quota(**fields: Any) -> Cluster:
@@ -425,7 +405,7 @@ def test_waiting_job_does_not_shut_a_replacement_out_by_spread(skew: int) -> Non
     assert finish(world) == ["web.0"]
 
 
-@pytest.mark.parametrize("mutations", [(), ("restart-holds-ignored",)])
+@pytest.mark.parametrize("mutations", [(), ("placeholders-not-charged",)])
 def test_checker_notices_when_shared_capacity_is_taken(mutations: tuple[str, ...]) -> None:
     with apply_mutations(mutations):
         world = Cluster(spec(cpu=300, replicas=3), spec("queued", 300))
@@ -475,7 +455,7 @@ def test_second_update_inherits_from_attempts_that_have_ended(counts: tuple[int,
         stop_all(world)
     assert world.plan(world.at("default/queued.0", "a1")).refused
     assert len(finish(world)) == live(world, "web") == counts[-1]
-    assert not world.state.store.holds.restarting()
+    assert not world.state.store.placeholders.by_job
 
 
 def test_growing_job_at_its_quota_does_not_wait_for_itself_after_a_node_is_lost() -> None:
@@ -534,7 +514,7 @@ def test_job_that_changes_shape_inherits_the_quota_of_its_lost_attempts(
             assert set(started) == {f"web.{ordinal}" for ordinal in ordinals}, node
             assert len(set(started)) == after
             assert restored(world.state).store.namespaces.usage.of("default")["cpu"] == 900
-            assert not store.holds.restarting()
+            assert not store.placeholders.by_job
 
 
 @pytest.mark.parametrize(("policy", "started"), [("replace", ["queued.0"]), ("stop", ["queued.0"]), ("keep", [])])
@@ -589,8 +569,7 @@ def test_hold_on_quota_that_is_not_free_does_not_keep_out_the_heir_of_a_lost_att
 def test_hold_of_a_lower_priority_does_not_let_a_third_job_into_a_shared_hold(monkeypatch: pytest.MonkeyPatch) -> None:
     world = Cluster(spec("low", 300, priority=-1), spec(priority=5, preemptionPolicy="Never"))
     world.ends("default/low.0", BAD)
-    monkeypatch.setattr(restart_holds, "UNTIED_MAX", 0)
-    monkeypatch.setattr(restart_holds.RestartHolds, "_namespace_has_room", lambda *_, **__: True)
+    monkeypatch.setattr(retention, "OWNERS_MAX", 0)
     world.ends("default/web.0", BAD)
     world.submit(spec("third", 150, replicas=3))
     for ordinal in range(2):

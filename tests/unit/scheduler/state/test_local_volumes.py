@@ -19,7 +19,7 @@ from scheduler.planner.planner import Planner
 from scheduler.sessions.desired_state import DesiredStateTracker
 from scheduler.state.apply.jobs.gc import FINISHED_KEPT_MS, gc_due
 from scheduler.state.apply.jobs.rollback import rollback_target
-from scheduler.state.apply.placement import plan_apply
+from scheduler.state.apply.placement import checks
 from scheduler.state.ties import node_of_sharers
 from tests.support.scheduler.local_volumes import REMOVE, reason, volume_job
 from tests.support.scheduler.scheduler_world import BAD, job
@@ -72,7 +72,7 @@ def test_second_writer_waits_for_the_first_and_then_runs_on_its_node() -> None:
 
 @pytest.mark.parametrize(("node", "read_only"), [("a2", False), ("a1", True)])
 def test_checker_finds_a_second_writer_or_node(monkeypatch: pytest.MonkeyPatch, node: str, read_only: bool) -> None:
-    monkeypatch.setattr(plan_apply, "check_volumes", lambda *_: None)
+    monkeypatch.setattr(checks, "check_volumes", lambda *_: None)
     world = bound_to_a2()
     world.submit(volume_job("other", read_only=read_only))
     world.plan(world.at("default/other.0", node))

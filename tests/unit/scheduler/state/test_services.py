@@ -59,7 +59,7 @@ def test_dynamic_ports_are_shared_by_address_not_reused_at_once_and_run_out(monk
     world.ends("default/web.0")
     world.plan(world.at("default/web.2", "a1"))
     assert sorted([freed, kept, *host_ports(world, "a1")]) == list(DYNAMIC_PORTS[:3])
-    assert [refusal.code for refusal in world.plan(world.at("default/web.3", "a1")).refused] == ["held-for-restart"]
+    assert [refusal.code for refusal in world.plan(world.at("default/web.3", "a1")).refused] == ["no-free-port"]
     result = world.plan(world.at("default/web.0", "a1"), world.at("default/web.3", "a1"))
     assert freed in host_ports(world, "a1")
     assert [refusal.code for refusal in result.refused] == ["no-free-port"]

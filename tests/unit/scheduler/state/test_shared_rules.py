@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from scheduler.jobspec.resolve import resolve_object
-from scheduler.state.apply.placement.plan_apply import check_constraints
+from scheduler.state.apply.placement.checks import check_constraints
 from tests.support.scheduler.scheduler_world import SchedulerWorld
 
 

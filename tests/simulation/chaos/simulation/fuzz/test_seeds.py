@@ -1,7 +1,7 @@
 """Fuzzer runs pass all checkers and are deterministic.
 
 A failure prints the command that reproduces it. Plans that once failed are saved in tests/simulation/seeds.
-Only `make soak` runs those in its folder `soak`. Those in `known-failures` still fail.
+Only `make soak` runs those in its folder `soak`.
 """
 
 from __future__ import annotations
@@ -28,8 +28,7 @@ SEEDS = int(os.environ.get("SKERRY_SIM_SEEDS", "6" if SOAK else "2"))
 FIRST = 5_000
 ROOT = Path(__file__).parents[5]
 SAVED = ROOT / "tests" / "simulation" / "seeds"
-KNOWN_FAILURES = sorted(SAVED.glob("known-failures/*.json"))
-PASSING = sorted(path for path in SAVED.rglob("*.json") if path not in KNOWN_FAILURES)
+PASSING = sorted(SAVED.rglob("*.json"))
 EVENTS_MIN = 10_000
 BUSY = 1
 
@@ -60,16 +59,6 @@ def test_fresh_seeds_pass_all_checkers_and_leak_no_memory():
 @pytest.mark.parametrize("kept", sample(PASSING, in_ci=list(SAVED.glob("*.json"))), ids=lambda path: path.stem)
 @pytest.mark.slow
 def test_saved_regression_plan_passes(kept):
-    plan = msgspec.json.decode(kept.read_bytes(), type=Plan)
-    with runner():
-        assert run_plan(plan).failures == ()
-
-
-@pytest.mark.parametrize("kept", KNOWN_FAILURES, ids=lambda path: path.stem)
-@pytest.mark.xfail(strict=True, raises=AssertionError, reason="restart holds keep too little or too much")
-@pytest.mark.slow
-def test_plan_with_a_known_failure_passes(kept):
-    """Once one passes because its bug is fixed, move it to the other saved plans."""
     plan = msgspec.json.decode(kept.read_bytes(), type=Plan)
     with runner():
         assert run_plan(plan).failures == ()

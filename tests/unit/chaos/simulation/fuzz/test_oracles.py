@@ -10,6 +10,7 @@ from chaos.simulation.fuzz.oracles import convergence
 from chaos.simulation.fuzz.oracles.affinity import REQUIRED, AffinityModel, check_affinity
 from chaos.simulation.fuzz.oracles.catalogs import CatalogOracle
 from chaos.simulation.fuzz.oracles.clocks import check_cluster_time
+from chaos.simulation.fuzz.oracles.holds import check_placeholders
 from chaos.simulation.fuzz.oracles.placement import check_placement
 from chaos.simulation.fuzz.workloads.generator import EXCLUSIVE_LABELS, Call
 from chaos.simulation.fuzz.workloads.job_fields import LABELS
@@ -31,8 +32,9 @@ from scheduler.model.types import (
     Toleration,
     UpdatePolicy,
 )
-from scheduler.state.holds import BookedNode, Hold, HoldKind, Holds, Reservation
-from scheduler.state.restart_holds import RestartHolds
+from scheduler.state.capacity.holds import BookedNode, Hold, HoldKind, Holds, Reservation
+from scheduler.state.capacity.placeholders import Placeholder
+from scheduler.state.capacity.precedence import Precedence
 from tests.support.scheduler.scheduler_world import STOPPED, SchedulerWorld, job
 from tests.support.traces.builder import TraceBuilder
 
@@ -383,8 +385,9 @@ def test_restart_hold_justifies_a_pending_allocation_only_until_the_restart(monk
     world.submit(job("db"))
     world.schedule()
     store = world.state.store
-    store.holds.keep_for_restart(store.jobs.get("default/db"), 0, store.nodes.slot_of["a1"])
-    monkeypatch.setattr(RestartHolds, "is_awaited", lambda *_: True)  # the bug: a placed allocation keeps its hold
+    # The bug: a placed allocation keeps its placeholder.
+    store.placeholders.put(Placeholder(0, store.jobs.get("default/db").number, 0, {"cpu": 100}, 0, 1, 1, world.now_ms))
+    assert "default/db.0 keeps" in check_placeholders(store)
     world.submit(job("web"))
     assert "default/web is pending" in check_after_scheduling(world)
 
@@ -407,7 +410,7 @@ def test_outdated_reservation_does_not_excuse_itself(monkeypatch, versions_behin
 
 @pytest.mark.parametrize(("priority", "is_reported"), [(0, False), (1, True)])
 def test_booking_of_a_lower_priority_does_not_excuse_itself(monkeypatch, priority, is_reported):
-    monkeypatch.setattr(Holds, "outranking", lambda *_: lambda number: True)  # the bug: bookings bind every job
+    monkeypatch.setattr(Precedence, "outranking", lambda *_: lambda number: True)  # the bug: bookings bind every job
     world = SchedulerWorld("a1", cpu=200)
     world.submit(job("running"))
     world.schedule()

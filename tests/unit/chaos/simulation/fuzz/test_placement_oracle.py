@@ -5,23 +5,14 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from chaos.simulation.fuzz.oracles.affinity import NO_AFFINITY, REQUIRED, AffinityModel
-from chaos.simulation.fuzz.oracles.holds import HoldModel, Restart
+from chaos.simulation.fuzz.oracles.affinity import REQUIRED, AffinityModel
 from chaos.simulation.fuzz.oracles.node_fit import has_room, suits
 from chaos.simulation.fuzz.oracles.placement import check_placement
 from scheduler.model.types import Cpus, Limits, ResolvedJob, Taint, TaintEffect, Toleration
-from scheduler.state.apply.jobs.history import REVISIONS_KEPT
-from tests.support.scheduler.local_volumes import volume_job
 from tests.support.scheduler.scheduler_world import BAD, MIB, STOPPED, SchedulerWorld, job
 
 DB = "default/db.0"
 HOUR_MS = 3_600_000
-
-
-def database(cpu: int, port: int = 80) -> ResolvedJob:
-    """Return a job with a local volume, which keeps its node through an update."""
-    ports = [{"containerPort": 80, "hostPort": port}]
-    return volume_job("db", resources={"requests": {"cpu": f"{cpu}m"}}, ports=ports)
 
 
 def running(spec: ResolvedJob) -> SchedulerWorld:
@@ -31,13 +22,6 @@ def running(spec: ResolvedJob) -> SchedulerWorld:
     world.schedule()
     world.runs(DB)
     return world
-
-
-def restart_holds(world: SchedulerWorld) -> list[Restart]:
-    """Return the restart holds that a new job must respect."""
-    world.submit(job("web"))
-    store = world.state.store
-    return HoldModel(store, NO_AFFINITY).restarts_against(store.jobs.get("default/web"), 0)
 
 
 @pytest.mark.parametrize(("zone", "is_reported"), [("east", False), ("west", True)])
@@ -52,24 +36,15 @@ def test_restart_hold_is_in_force_only_where_its_node_affinity_matches(zone, is_
     assert problem == ("default/web is pending, but fits on a1" if is_reported else "")
 
 
-@pytest.mark.parametrize("updates", [1, REVISIONS_KEPT + 2], ids=["revision-kept", "revision-dropped"])
-@pytest.mark.parametrize(("cpu", "port", "grows"), [(300, 80, False), (600, 80, True), (300, 81, True)])
-def test_growth_of_a_restart_is_measured_against_the_last_attempt(updates, cpu, port, grows):
-    world = running(database(500))
-    for update in range(updates):
-        world.submit(database(cpu - update, port))
+@pytest.mark.parametrize(("cpu", "is_excused"), [(500, False), (700, True)])
+def test_other_placeholders_excuse_an_allocation_only_if_its_own_does_not_suffice(cpu, is_excused):
+    world = running(job("db", cpu_millicores=500, kind="batch"))
+    world.submit(job("web", cpu_millicores=400))
+    world.schedule()
+    world.submit(job("db", cpu_millicores=cpu, kind="batch", env={"V": "2"}))
     world.ends(DB, STOPPED)
-    assert [restart.grows for restart in restart_holds(world)] == [grows]
-
-
-def test_hold_for_a_rollback_has_the_old_size_and_does_not_grow():
-    world = running(database(600))
-    too_large = database(6000)
-    world.submit(replace(too_large, update=replace(too_large.update, auto_rollback=True)))
-    world.ends(DB, STOPPED)
-    (restart,) = restart_holds(world)
-    assert restart.sized_as.need.cpu_millicores == 600
-    assert not restart.grows
+    world.ends("default/web.0", BAD)
+    assert (check_placement(world.state, ["a1"], world.now_ms) == "") == is_excused
 
 
 @pytest.mark.parametrize(

@@ -1,17 +1,23 @@
-"""An update leaves a copy running while its replacement could not be placed."""
+"""An update reserves the place of a replacement before it stops the old copy, and otherwise leaves that running."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from random import Random
 from typing import Any
 
 import pytest
 
+from chaos.simulation.fuzz.oracles.holds import check_placeholders
 from chaos.simulation.fuzz.oracles.placement import may_wait_for_places
 from chaos.simulation.mutations import apply_mutations
 from scheduler.explain.placement import why_not_placed
 from scheduler.model import commands
 from scheduler.model.types import Gpus, Taint, TaintEffect
+from scheduler.planner.planner import Planner
+from scheduler.state import views
+from scheduler.state.capacity import replacements
+from tests.support.budget import seeds
 from tests.support.scheduler.controlled_world import Cluster
 from tests.support.scheduler.inherited_places import (
     HOUR_MS,
@@ -27,6 +33,7 @@ from tests.support.scheduler.inherited_places import (
     two_nodes,
 )
 from tests.support.scheduler.scheduler_world import BAD
+from tests.support.scheduler.snapshots import restored
 
 WEB = "default/web"
 SERVICES = [kind for kind, fields in KINDS.items() if fields.get("kind") != "batch"]
@@ -320,3 +327,148 @@ def test_revision_without_places_is_rolled_back_although_its_budget_is_spent() -
         world.settle(HOUR_MS)
         finish(world)
     assert any(revision.rolled_back_from for revision in world.state.history(WEB) or ())
+
+
+# Reserving the place
+
+
+@pytest.mark.parametrize("kind", SERVICES)
+@pytest.mark.parametrize("scarce", ["capacity", "quota"])
+def test_later_job_does_not_get_the_growth_of_a_copy_that_is_stopping(kind: str, scarce: str) -> None:
+    limits = {"cpu": 8000, "quota": 1800} if scarce == "quota" else {}
+    world = two_nodes(spec(**KINDS[kind]), **limits)
+    world.submit(spec(cpu=900, **KINDS[kind]))
+    reserved = len(stopping(world))
+    world.submit(spec("later", 300, replicas=2))
+    assert len(world.settle()) == 2 - reserved
+    finish(world)
+    assert live(world, "web") == 2
+
+
+@pytest.mark.parametrize("mutations", [(), ("growth-not-reserved",)])
+@pytest.mark.parametrize(
+    ("change", "rival"),
+    [
+        ({"cpu": 900}, {"cpu": 400}),
+        (PORT, {"cpu": 100, **PORT}),
+        ({"resources": {"requests": {"gpu": 1}}}, {"resources": {"requests": {"gpu": 1}}}),
+        ({"nodeSelector": {"skerry/node": "a2"}}, {"nodeSelector": {"skerry/node": "a2"}}),
+        (
+            {"nodeSelector": {"skerry/node": "a2"}},
+            {"cpu": 100, "nodeSelector": {"skerry/node": "a2"}, **affinity("podAntiAffinity", "web")},
+        ),
+    ],
+    ids=["growth", "port", "gpu", "other-node", "anti-affinity"],
+)
+def test_whole_place_is_reserved(change: dict[str, Any], rival: dict[str, Any], mutations: tuple[str, ...]) -> None:
+    world = Cluster(spec(), gpus=Gpus(1, "t4"))
+    if "nodeSelector" in change:
+        world.register("a2", cpu=1000)
+    with apply_mutations(mutations):
+        world.submit(spec(release=2, **change))
+    assert stopping(world) == ["default/web.0"]
+    world.state = restored(world.state)
+    world.planner = Planner(world.state)
+    world.submit(spec("later", **rival))
+    assert world.settle() + finish(world) == ["later.0" if mutations else "web.0"]
+
+
+def test_reserved_capacity_and_quota_are_reported_as_held() -> None:
+    world = Cluster(spec())
+    set_quota(world, 1000)
+    world.submit(spec(cpu=900))
+    store = world.state.store
+    node, namespace = views.node(store, 0), views.namespace(store, "default", {})
+    assert (node.allocated["cpu_millicores"], (node.held or {})["cpu_millicores"]) == (600, 300)
+    assert (namespace.used["cpu"], namespace.held) == ("600m", {"cpu": "300m"})
+    finish(world)
+    assert (views.node(store, 0).held, views.namespace(store, "default", {}).held) == (None, {})
+
+
+@pytest.mark.parametrize("kind", SERVICES)
+def test_waiting_replacement_preempts_before_its_copy_stops(kind: str) -> None:
+    world = two_nodes(spec(**KINDS[kind]), spec("low", 400, replicas=2, priority=-1))
+    world.submit(spec(cpu=900, **KINDS[kind]))
+    world.settle()
+    assert {allocation.rpartition(".")[0] for allocation in stopping(world)} == {"default/low"}
+    finish(world)
+    finish(world)
+    assert live(world, "web") == 2
+    assert 1 not in world.state.store.revisions.in_use(world.state.store.jobs.by_id[WEB]) or kind == "canary"
+
+
+def test_recreate_preempts_nothing_unless_all_its_copies_would_fit() -> None:
+    world = two_nodes(spec(replicas=2, **RECREATE), spec("low", 400, priority=-1), spec("peer", 400))
+    world.submit(spec(cpu=900, replicas=2, **RECREATE))
+    assert (finish(world), stopping(world), live(world, "low")) == ([], [], 1)
+
+
+@pytest.mark.parametrize("preemption", ["Never", "PreemptLowerPriority"])
+def test_waiting_replacement_gets_a_reservation_against_a_stream_of_batch_work(preemption: str) -> None:
+    world = Cluster(spec(preemptionPolicy=preemption), spec("work", 200, replicas=20, kind="batch"))
+    world.submit(spec(cpu=1000, preemptionPolicy=preemption))
+    world.settle(20_000)
+    assert not stopping(world)
+    for ordinal in range(2):
+        world.ends(f"default/work.{ordinal}")
+        assert world.settle() == []
+    assert finish(world) == ["web.0"]
+
+
+def test_copy_that_crashes_while_its_replacement_is_nominated_returns_at_once() -> None:
+    world = Cluster(spec(), spec("low", 400, priority=-1))
+    world.submit(spec(cpu=900))
+    world.settle()
+    world.ends("default/web.0", BAD)
+    assert world.settle(20_000) == ["web.0"]
+    finish(world)
+    assert world.state.store.nodes.used(0).cpu_millicores == 900
+
+
+@pytest.mark.parametrize("kind", ["rolling", "recreate"])
+@pytest.mark.parametrize(("cpu", "updated"), [(120, True), (130, False)])
+def test_large_update_reserves_in_steps(kind: str, cpu: int, updated: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(replacements, "STEP_MAX", 3)
+    fields = (
+        KINDS[kind]
+        | {"replicas": 8}
+        | ({} if kind == "recreate" else {"strategy": {"rollingUpdate": {"maxUnavailable": 8}}})
+    )
+    world = Cluster(spec(cpu=100, **fields))
+    world.submit(spec(cpu=cpu, release=2, **fields))
+    assert len(stopping(world)) == (3 if updated or kind == "rolling" else 0)
+    for _ in range(6):
+        stop_all(world)
+        world.settle(20_000)
+        assert kind == "rolling" or len(running_releases(world)) < 2
+    assert (live(world, "web"), running_releases(world) == {"2"}) == (8, updated)
+
+
+@pytest.mark.parametrize("mutations", [(), ("placeholders-never-trimmed",)])
+def test_oracle_notices_capacity_that_stays_charged_without_a_successor(mutations: tuple[str, ...]) -> None:
+    with apply_mutations(mutations):
+        world = Cluster(spec(cpu=300, replicas=3))
+        scale(world, 1)
+        stop_all(world)
+    assert bool(check_placeholders(world.state.store)) == bool(mutations)
+
+
+@pytest.mark.parametrize("seed", seeds(2000, in_ci=12))
+def test_no_service_loses_a_copy_to_random_updates_and_later_jobs(seed: int) -> None:
+    rng, world = Random(seed), two_nodes(quota=Random(seed).choice([1500, 2000, 9000]))
+    world.register("a3", cpu=rng.choice([400, 1000]))
+    spread = {"labelSelector": {"matchLabels": {"skerry/job": "web"}}, "topologyKey": "skerry/node", "maxSkew": 1}
+    traits = [{}, {}, PORT, affinity("podAntiAffinity", "web"), {"topologySpreadConstraints": [spread]}]
+    fields = KINDS[rng.choice([kind for kind in SERVICES if kind != "system"])] | {"replicas": rng.randint(2, 3)}
+    world.submit(spec(cpu=rng.choice([200, 400]), **fields, **rng.choice(traits)))
+    finish(world)
+    count = live(world, "web")
+    for release in range(2, 6) if count == fields["replicas"] else ():
+        world.cordon(rng.choice(["a1", "a2", "a3"]), rng.choice(["ready", "ready", "cordoned"]))
+        world.submit(spec(cpu=rng.choice([200, 400, 600, 900]), release=release, **fields, **rng.choice(traits)))
+        world.submit(spec(f"later{release}", rng.choice([100, 300, 500]), priority=rng.choice([0, -1])))
+        for _ in range(3):
+            world.settle()
+            finish(world)
+        assert live(world, "web") >= count, release
+        assert not check_placeholders(world.state.store)

@@ -14,7 +14,7 @@ from scheduler.fsm import FSM
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model.commands import Placement, RegisterNode, Reserve, SetNamespace
 from scheduler.model.types import Capacity, ResolvedJob
-from scheduler.state.apply.placement import plan_apply
+from scheduler.state.apply.placement import checks, plan_apply
 from scheduler.state.results import PlanResult
 from scheduler.state.tables.jobs import JobTable
 from scheduler.state.tables.nodes import NodeTable
@@ -137,7 +137,9 @@ def test_single_stop_on_a_node_changes_only_its_own_endpoint(replicas: int) -> N
     assert replicas > 1 or len(changed) == 1
 
 
-@pytest.mark.parametrize(("check", "node_cpu", "quota_cpu"), [("check_quota", 9000, 200), ("check_node", 100, 9000)])
+@pytest.mark.parametrize(
+    ("check", "node_cpu", "quota_cpu"), [("check_quota", 9000, 200), ("check_capacity", 100, 9000)]
+)
 @pytest.mark.parametrize("is_mutated", [False, True])
 def test_block_has_no_second_copy_of_a_check(
     monkeypatch: pytest.MonkeyPatch, check: str, node_cpu: int, quota_cpu: int, is_mutated: bool
@@ -146,6 +148,6 @@ def test_block_has_no_second_copy_of_a_check(
     world.submit(job(replicas=4))
     assert not world.apply(SetNamespace("default", {"cpu": quota_cpu}, (), 0, world.now_ms)).code
     if is_mutated:
-        monkeypatch.setattr(plan_apply, check, lambda *_: None)
+        monkeypatch.setattr(checks, check, lambda *_: None)
     placements = [world.at(f"default/web.{ordinal}", node) for ordinal, node in enumerate(["a1", "a2"] * 2)]
     assert len(world.plan(*placements).placed) == (4 if is_mutated else 2)

@@ -18,7 +18,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from scheduler.engine.rules import gpus
-from scheduler.state.claims import Claim, FreeCapacity
+from scheduler.state.capacity.free import Claim, FreeCapacity
 from scheduler.state.tables.allocations import AttemptTable
 from scheduler.state.tables.nodes import NodeTable
 

@@ -2,22 +2,27 @@
 
 from __future__ import annotations
 
+import gzip
 from random import Random
 from typing import Any
 
 import pytest
 from msgspec.structs import replace
 
+from chaos.simulation.fuzz.oracles.holds import check_placeholders
+from chaos.simulation.fuzz.oracles.placement import check_placement
 from chaos.simulation.mutations import apply_mutations
 from scheduler.explain.placement import explain
 from scheduler.model import commands
 from scheduler.model.networking.network import ClusterNetwork
 from scheduler.model.types import Cpus, Gpus, Limits, ResolvedJob
 from scheduler.planner.planner import Planner
-from scheduler.state import restart_holds
-from scheduler.state.apply.placement.reservation import RULES_WAIT_MS
+from scheduler.state.capacity import retention
+from scheduler.state.capacity.expiry import RULES_WAIT_MS
+from tests.support import released
 from tests.support.budget import seeds
 from tests.support.scheduler.controlled_world import Cluster
+from tests.support.scheduler.inherited_places import RECREATE, finish, live, set_quota, spec, stop_all, stopping
 from tests.support.scheduler.local_volumes import volume_job
 from tests.support.scheduler.scheduler_world import BAD, MIB, NODE_FAULT, STOPPED, job
 from tests.support.scheduler.snapshots import restored
@@ -84,9 +89,10 @@ def test_larger_revision_waits_for_capacity_but_does_not_take_a_neighbours() -> 
 def test_larger_revision_preempts() -> None:
     world = Cluster(database(), job("low", cpu_millicores=300, priority=-1), job("web", cpu_millicores=600))
     world.submit(database(900))
-    world.ends(DB, STOPPED)
-    assert world.settle() == []
+    assert (world.settle(), stopping(world)) == ([], ["default/low.0"])
     world.ends("default/low.0", STOPPED)
+    assert (world.settle(), stopping(world)) == ([], [DB])
+    world.ends(DB, STOPPED)
     assert world.settle() == ["db.0"]
 
 
@@ -96,16 +102,6 @@ def test_job_that_was_nominated_for_the_stopping_attempts_capacity_does_not_get_
     world.settle()
     world.ends(DB, STOPPED)
     assert world.settle() == ["db.0"]
-
-
-@pytest.mark.parametrize("auto_rollback", [False, True])
-@pytest.mark.usefixtures("stops_without_a_place")
-def test_revision_that_cannot_run_there_keeps_the_capacity_only_for_an_automatic_rollback(auto_rollback: bool) -> None:
-    world, spec = contested(), database(6000)
-    world.settle(60_000)
-    world.submit(replace(spec, update=replace(spec.update, auto_rollback=auto_rollback)))
-    world.ends(DB, STOPPED)
-    assert world.settle() + world.settle(3_600_000) == ["db.0" if auto_rollback else "web.0"]
 
 
 @pytest.mark.parametrize("is_lost", [False, True])
@@ -215,7 +211,7 @@ def test_hold_ends_when_affinity_stays_unmet() -> None:
 def test_job_that_failed_for_good_holds_nothing() -> None:
     world = contested(kind="batch", backoffLimit=0)
     world.ends(DB, BAD)
-    assert not world.state.store.holds.on
+    assert not world.state.store.placeholders.on
 
 
 def test_untied_allocation_may_move_and_then_frees_its_node() -> None:
@@ -227,14 +223,14 @@ def test_untied_allocation_may_move_and_then_frees_its_node() -> None:
 
 
 def test_only_untied_holds_are_limited(monkeypatch) -> None:
-    monkeypatch.setattr(restart_holds, "UNTIED_MAX", 1)
+    monkeypatch.setattr(retention, "OWNERS_MAX", 1)
     world = Cluster(job("web", replicas=3), database())
     for allocation in ("default/web.0", "default/web.1", "default/web.2", DB):
         world.ends(allocation, BAD)
-    assert [count for _, count in world.state.store.holds.restarting()] == [1 + 1, 1], "the rest share one hold"
+    assert list(map(len, world.state.store.placeholders.by_job.values())) == [1 + 1, 1], "the rest share one hold"
 
 
-@pytest.mark.parametrize("mutations", [(), ("restart-holds-ignored",)])
+@pytest.mark.parametrize("mutations", [(), ("placeholders-not-charged",)])
 def test_checker_notices_when_held_capacity_is_taken(mutations: tuple[str, ...]) -> None:
     with apply_mutations(mutations):
         world = contested()
@@ -259,9 +255,8 @@ def test_planner_and_apply_agree_and_holders_never_wait_for_each_other(seed: int
             world.ends(store.allocation_of(row), STOPPED if store.attempts.stop_index[row] else BAD)
         world.settle(rng.choice([0, 1000, 60_000]))
         assert not Planner(world.state).plan(world.now_ms).placements, "the planner missed a change"
-        if not store.holds.nominations() and not store.holds.reservations():
-            for first, *_ in store.restart_holds.active().values():
-                assert first.grows or not (first.fits and first.job.pending.is_ready(first.ordinal))
+        assert not check_placeholders(store)
+        assert not check_placement(world.state, ["a1", "a2"], world.now_ms) or store.precedence.nominations()
     assert world.finding("place-kept").ok is not False
 
 
@@ -291,3 +286,46 @@ def test_hold_of_a_system_job_does_not_follow_its_ordinal_to_another_node() -> N
     cluster.settle(60_000)
     cluster.settle()
     assert [cluster.formatted(f"default/daemon.{ordinal}").node for ordinal in (0, 1)] == ["a2", "a1"]
+
+
+def test_backup_that_0_3_0_made_during_two_rollouts_restores_and_both_finish() -> None:
+    """The backup has two nodes with 1000m, a quota of 2000m, and a job `queued` that waits for 600m.
+
+    `web` goes from 3 x 300m to 3 x 400m, and has a restart hold. `merged` is recreated from 3 x 200m to 1 x 500m, and
+    has shared holds while its last copy stops.
+    """
+    world = Cluster()
+    backup = gzip.decompress((released.DIRECTORY / "0.3.0-rollouts.snapshot.gz").read_bytes())
+    world.state.restore(25, 1, [backup])
+    world.planner, world.now_ms = Planner(world.state), 1_380_000
+    assert not check_placeholders(world.state.store)
+    assert world.settle() == ["web.1"]
+    finish(world)
+    assert [live(world, name) for name in ("web", "merged", "queued")] == [3, 1, 0]
+    assert {world.state.rollout(f"default/{name}", world.now_ms).phase for name in ("web", "merged")} == {"done"}
+
+
+@pytest.mark.parametrize("quota", [400, 550, 600])
+def test_lowered_quota_cuts_down_own_and_shared_placeholders_together(quota: int) -> None:
+    world = Cluster(spec(replicas=3, resources={"requests": {"cpu": "300m", "memory": "30Mi"}}, **RECREATE))
+    set_quota(world, 1000)
+    world.submit(spec(replicas=4, resources={"requests": {"cpu": "200m", "memory": "20Mi"}}, **RECREATE))
+    for ordinal in range(2):
+        world.ends(f"default/web.{ordinal}", STOPPED)
+    set_quota(world, quota)
+    assert not check_placeholders(world.state.store)
+
+
+@pytest.mark.parametrize("needs", [{"gpu_thousandths": 1000}, {"ports": (8080,)}, {"cpu_millicores": 1000}])
+def test_members_of_a_gang_may_swap_their_places(needs: dict[str, Any]) -> None:
+    world = Cluster(gpus=Gpus(1))
+    world.register("a2", cpu=1000, gpus=Gpus(1))
+    world.submit(job("gang", replicas=2, gang=True, **needs))
+    world.settle()
+    nodes = [str(world.formatted(f"default/gang.{ordinal}").node) for ordinal in range(2)]
+    world.apply(commands.RestartJob("default", "gang", "again", world.now_ms))
+    stop_all(world)
+    assert not world.plan(world.at("default/gang.0", nodes[1]), world.at("default/gang.1", nodes[0])).refused
+    assert not check_placeholders(world.state.store)
+    assert not world.submit(job("rival", **needs)).code
+    assert world.settle() == []

@@ -37,11 +37,6 @@ class _Holds:
         self._jobs: dict[str, Event] = {}
         self._registered: dict[str, Event] = {}
         self._used: dict[str, Counter[str]] = {}
-        self._limited: set[str] = set()
-        """The namespaces that may have a quota."""
-        self._ended_on: dict[str, str] = {}
-        self._shared_on: dict[str, set[str]] = {}
-        """By job, the nodes on which it has had a shared hold."""
         self._held: dict[str, Event] = {}
         """By allocation, or by job and node if it is shared, the release that began the hold."""
         self._volumes: dict[str, set[str]] = {}
@@ -52,8 +47,6 @@ class _Holds:
             self._allocatable.update(event)
         elif event.k == "job":
             self._jobs[event.text("job")] = event
-        elif event.k == "namespace":
-            self._limited.add(event.text("namespace"))
         if event.k in _OF_JOB:
             self._forget(lambda hold: hold.text("job") == event.text("job"))
         elif event.k == "node":
@@ -80,9 +73,6 @@ class _Holds:
     def _release(self, event: Event) -> None:
         allocation, job = event.text("allocation"), self._jobs.get(event.text("job"))
         self._used.setdefault(event.text("node"), Counter()).subtract(_amounts(event.mapping("requests")))
-        self._ended_on[allocation] = event.text("node")
-        if event.has("shared"):
-            self._shared_on.setdefault(event.text("job"), set()).add(event.text("node"))
         if not event.has("held"):  # a success may close a work queue
             self._forget(lambda hold: hold.text("job") == event.text("job"))
         elif job is not None and not job.has("available"):  # a merge may replace its attempts
@@ -105,24 +95,17 @@ class _Holds:
                     self._verdict.violated(f"{allocation} took the {resource} held for {holder} on {node}", hold, event)
 
     def _may_displace(self, bind: Event, hold: Event) -> bool:
-        """Return whether a placement may use up a hold, or take its volume, capacity or quota."""
+        """Return whether a placement may use up a hold, or take its volume or capacity."""
         allocation, holder = bind.text("allocation"), hold.text("allocation")
         if allocation == holder or self._volumes[allocation] & self._volumes.get(holder, set()):
             return True
         if hold.has("shared") and bind.text("job") == hold.text("job"):
             return True
-        job, namespace = self._jobs.get(bind.text("job")), allocation.partition("/")[0]
+        job = self._jobs.get(bind.text("job"))
         outranks = job is None or priority_of(job) > priority_of(self._jobs[hold.text("job")])
-        may_share_quota = namespace in self._limited and holder.startswith(f"{namespace}/")
         if job is not None and job.number("together") and bind.text("job") == hold.text("job"):
             return True  # the members of a gang may change places
-        # An allocation that has run before may have a hold of its own, which it may use at any priority.
-        if may_share_quota and (outranks or allocation in self._ended_on):
-            return True
-        node = bind.text("node")
-        # Of two jobs that each need the other's shared hold, one gets both.
-        both_share = hold.has("shared") and node in self._shared_on.get(bind.text("job"), ())
-        return node == hold.text("node") and (outranks or both_share or self._ended_on.get(allocation) == node)
+        return bind.text("node") == hold.text("node") and outranks
 
 
 def _amounts(fields: Mapping[str, object]) -> dict[str, int]:

@@ -1,4 +1,4 @@
-"""One node's free capacity: amounts, GPUs, exclusive CPUs and host ports. `Holds.available_to` builds it for a job."""
+"""One node's free capacity: amounts, GPUs, exclusive CPUs and host ports. See `Precedence.available_to`."""
 
 from __future__ import annotations
 
@@ -97,16 +97,19 @@ class FreeCapacity:
         for port in job.ports:
             if port in self.claimed_ports:
                 return "port-taken", f"port {format_port(port)} is reserved for {self.claimed_ports[port]}"
-        capacities, need, used = self._nodes.capacities, self._nodes.vector(job.need), self.used
-        if count > 1:
-            used = [amount + (count - 1) * wanted for amount, wanted in zip(used, need, strict=True)]
-        unknown = job.need.extended and job.need.extended.keys() - capacities.resources
-        if (unknown or not capacities.fits(self._slot, need, used)) and (lacking := self._first_lacking(job, used)):
+        if lacking := self._check_amounts(job, count):
             return lacking
         for port in job.ports:
             if count > 1 or self._is_bound(port):
                 return "port-taken", f"port {format_port(port)} is taken on the node"
         return self.check_hardware(job, count) if requested or job.exclusive_cpus else None
+
+    def _check_amounts(self, job: JobRecord, count: int) -> tuple[str, str] | None:
+        capacities, need, used = self._nodes.capacities, self._nodes.vector(job.need), self.used
+        if count > 1:
+            used = [amount + (count - 1) * wanted for amount, wanted in zip(used, need, strict=True)]
+        unknown = job.need.extended and job.need.extended.keys() - capacities.resources
+        return self._first_lacking(job, used) if unknown or not capacities.fits(self._slot, need, used) else None
 
     def check_hardware(self, job: JobRecord, count: int) -> tuple[str, str] | None:
         """Like `check`, for the node's CPU and topology policies only."""

@@ -1,0 +1,277 @@
+"""Describe what an allocation takes on its node, and charge that to the tables without an attempt.
+
+A *place* counts everything under one kind of key, so that places can be added, subtracted and compared:
+
+    cpu, memory, ...   the amount of a resource
+    gpu:0              thousandths of one device
+    cpu:3              1 for an exclusive CPU
+    port:8080          1 for a static host port, by its `port_key`
+    volume:shop/data   1 for the only writer of a local volume
+    dynamic-ports:     how many dynamic host ports
+    copy:              1 for an address, and for anti-affinity and spread
+
+Quota is charged like a place on the node `NONE`, with the quota's dimensions as keys.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Final
+
+import numpy as np
+from msgspec import Struct
+
+from scheduler.engine.rules.gpus import WHOLE
+from scheduler.engine.rules.resources import port_number
+from scheduler.engine.rules.selectors import Int64s, Mask
+from scheduler.model.networking.catalog import DYNAMIC_PORTS
+from scheduler.model.resources import amounts_by_name
+from scheduler.model.types import Capacity, GpuShare, ResolvedJob
+from scheduler.state.tables.allocations import NONE, AttemptTable
+from scheduler.state.tables.jobs import JobRecord, JobTable
+from scheduler.state.tables.namespaces import NamespaceTable
+from scheduler.state.tables.nodes import NodeTable
+from scheduler.state.tables.volumes import VolumeTable, claims_of
+
+Place = Mapping[str, int]
+"""It has no zeros."""
+NOTHING: Final[Place] = {}
+COPY: Final = "copy:"
+DYNAMIC: Final = "dynamic-ports:"
+GPU, CPU, PORT, VOLUME = "gpu:", "cpu:", "port:", "volume:"
+
+
+def plus(place: Place, other: Place) -> Place:
+    """Return the sum of two places."""
+    return {key: place.get(key, 0) + other.get(key, 0) for key in {**place, **other}} if other else place
+
+
+def minus(place: Place, other: Place) -> Place:
+    """Return what a place has beyond another."""
+    return {key: amount - other.get(key, 0) for key, amount in place.items() if amount > other.get(key, 0)}
+
+
+def common(place: Place, other: Place) -> Place:
+    """Return what both places have."""
+    return {key: min(amount, other[key]) for key, amount in place.items() if key in other}
+
+
+def times(place: Place, count: int) -> Place:
+    """Return a multiple of a place."""
+    return place if count == 1 else {key: count * amount for key, amount in place.items() if count}
+
+
+def total(place: Place, kind: str) -> int:
+    """Add up one kind of key, such as `GPU`."""
+    return sum(amount for key, amount in place.items() if key.startswith(kind))
+
+
+def requested(job: JobRecord, ordinal: int) -> Place:
+    """Return the place that an allocation needs, without devices. Those are chosen on its node."""
+    return _place(job.spec, ordinal, job.need, job.ports, job.dynamic_ports)
+
+
+def with_devices(place: Place, gpus: GpuShare | None, cpus: Sequence[int]) -> Place:
+    """Add assigned GPUs and exclusive CPUs to a place."""
+    shares = {f"{GPU}{device}": gpus.thousandths for device in gpus.devices} if gpus else {}
+    return {**place, **shares, **{f"{CPU}{cpu}": 1 for cpu in cpus}}
+
+
+def useful_part(place: Place, job: JobRecord, ordinal: int, count: int = 1) -> Place:
+    """Cut a place down to what `count` allocations can use. Any device may be the right one, so all of them stay."""
+    kinds = (GPU,) * bool(job.spec.gpu_thousandths) + (CPU,) * bool(job.exclusive_cpus)
+    devices = {key: amount for key, amount in place.items() if key.startswith(kinds)}
+    return {**common(place, times(requested(job, ordinal), count)), **devices}
+
+
+def shareable(place: Place) -> Place:
+    """Return the part of a place that stands for no particular copy, and so repels nothing and writes no volume."""
+    return {key: amount for key, amount in place.items() if not key.startswith((COPY, VOLUME))}
+
+
+def fit_count(place: Place, job: JobRecord, limit: int) -> int:
+    """Return for how many allocations of a job a place has the amounts, GPUs and ports, up to `limit`."""
+    if not place:
+        return 0
+    counts = [place.get(name, 0) // amount for name, amount in amounts_by_name(job.need, 0).items()]
+    counts += [place.get(f"{PORT}{port}", 0) for port in job.ports]
+    if job.spec.gpu_thousandths:
+        counts.append(total(place, GPU) // job.spec.gpu_thousandths)
+    return min([limit, *counts])
+
+
+def _place(spec: ResolvedJob, ordinal: int, need: Capacity, ports: Sequence[int], dynamic_ports: int) -> Place:
+    place = {**amounts_by_name(need, 0), COPY: 1}
+    for port in ports:
+        place[f"{PORT}{port}"] = 1
+    if dynamic_ports:
+        place[DYNAMIC] = dynamic_ports
+    if spec.workload.task.volumes:
+        place |= {f"{VOLUME}{volume}": 1 for volume, writes in claims_of(spec.workload, ordinal).items() if writes}
+    return place
+
+
+class Charge(Struct, frozen=True, gc=False):
+    """A place that is charged to a job."""
+
+    job: JobRecord
+    ordinal: int
+    slot: int
+    place: Place
+    row: int = NONE
+    """The live attempt that has the place, if any."""
+    runs: bool = False
+    """Whether it stands for a running copy. A placeholder repels other workloads, but satisfies no affinity."""
+
+
+class Ledger:
+    """Charges places to the tables, for good or for the length of a `trial`."""
+
+    def __init__(
+        self, jobs: JobTable, nodes: NodeTable, attempts: AttemptTable, namespaces: NamespaceTable, volumes: VolumeTable
+    ) -> None:
+        self._jobs = jobs
+        self._nodes = nodes
+        self._attempts = attempts
+        self._namespaces = namespaces
+        self._volumes = volumes
+        self._trials: list[dict[Hashable, tuple[Charge, int]]] = []
+        """The changes of each open trial with their signs, outermost first."""
+
+    def of_attempt(self, row: int) -> Charge:
+        """Return the place of a live attempt."""
+        attempts = self._attempts
+        job, ordinal, ports = (
+            self._jobs.by_number[attempts.job[row]],
+            attempts.ordinal[row],
+            attempts.ports.get(row, ()),
+        )
+        static = [port for port in ports if port_number(port) not in DYNAMIC_PORTS]
+        spec = self._jobs.spec_of(job, attempts.version[row])
+        place = _place(spec, ordinal, attempts.need(row), static, len(ports) - len(static))
+        place = with_devices(place, attempts.gpus.get(row), attempts.cpus.get(row, ()))
+        return Charge(job, ordinal, attempts.node[row], place, row, runs=True)
+
+    def suffice(self, rows: Int64s, job: JobRecord) -> Mask:
+        """Return which of a job's live attempts have all that an allocation of the record's revision needs."""
+        versions, suffices = self._attempts.version.gather(rows), np.zeros(len(rows), dtype=bool)
+        unknown = ~suffices
+        while unknown.any():  # the attempts of one version are alike, and there are few versions
+            row = rows.item(unknown.argmax())
+            had, version = self.of_attempt(row), self._attempts.version[row]
+            has_cpus = self._jobs.spec_of(job, version).exclusive_cpus >= job.exclusive_cpus
+            has_devices = has_cpus and total(had.place, GPU) >= job.spec.gpu_thousandths
+            suffices[versions == version] = has_devices and not minus(requested(job, had.ordinal), had.place)
+            unknown &= versions != version
+        return suffices
+
+    def add(self, charge: Charge, sign: int) -> None:
+        """Charge a place, or release it if `sign` is -1."""
+        job, slot, nodes = charge.job, charge.slot, self._nodes
+        if slot == NONE:
+            self._namespaces.usage.add(job.namespace, charge.place, sign)
+            return
+        for key, amount in charge.place.items():
+            kind, separator, name = key.partition(":")
+            if not separator:
+                nodes.hold(slot, key, sign * amount)
+            elif key == COPY:
+                nodes.hold_addresses(slot, sign * amount)
+                count = self._jobs.workloads.add if charge.runs else self._jobs.workloads.hold
+                count(job.id, slot, sign * amount)
+            elif key == DYNAMIC:
+                nodes.add_dynamic(slot, job.namespace, sign * amount)
+            else:
+                self._add_named(charge, kind + separator, name, sign * amount)
+
+    def _add_named(self, charge: Charge, kind: str, name: str, amount: int) -> None:
+        nodes, slot = self._nodes, charge.slot
+        if kind == GPU:
+            nodes.gpus.mark_allocated(slot, GpuShare((int(name),), amount))
+            nodes.held_gpus[slot] += amount
+        elif kind == CPU:
+            (nodes.cpus.mark_allocated if amount > 0 else nodes.cpus.release)(slot, [int(name)])
+        elif kind == PORT:
+            nodes.set_port_holder(slot, int(name), charge.row if amount > 0 else None)
+        else:
+            self._volumes.hold(name, charge.job.allocation(charge.ordinal), amount)
+
+    def free_part(self, job: JobRecord, slot: int, place: Place) -> Place:
+        """Return the part of a place that could be charged now."""
+        if slot == NONE:
+            quota, used = self._namespaces.get(job.namespace).quota, self._namespaces.usage.of(job.namespace)
+            free = {name: quota[name] - used.get(name, 0) if name in quota else place[name] for name in place}
+        else:
+            free = {key: self._free(job, slot, key, amount) for key, amount in place.items()}
+        return {key: min(amount, free[key]) for key, amount in place.items() if free[key] > 0}
+
+    def _free(self, job: JobRecord, slot: int, key: str, wanted: int) -> int:
+        nodes, capacities = self._nodes, self._nodes.capacities
+        if key in capacities.resources:
+            position = capacities.resources.index(key)
+            return capacities.allocatable[slot][position] - capacities.allocated[slot][position]
+        name = key.partition(":")[2]
+        if key.startswith(GPU):
+            is_present = int(name) < nodes.entries[slot].gpus.count
+            return min(WHOLE, nodes.gpus.free_of(slot)[int(name)]) if is_present else 0
+        if key.startswith(CPU):
+            return nodes.cpus.is_free(slot, int(name))
+        if key.startswith(PORT):
+            return slot not in nodes.port_holders.get(int(name), ())
+        if key.startswith(VOLUME):
+            return not self._volumes.rule({name: True}).objection(nodes.names[slot])
+        if key == COPY:
+            return wanted * (nodes.has_addresses(slot, wanted) or not job.needs_address)
+        return wanted if key == DYNAMIC else 0
+
+    @contextmanager
+    def trial(self) -> Iterator[None]:
+        """Undo every `lend` and `assume` at the end of the context. They change no replicated data."""
+        changes: dict[Hashable, tuple[Charge, int]] = {}
+        self._trials.append(changes)
+        try:
+            yield
+        finally:
+            self._trials.pop()
+            for charge, sign in reversed(changes.values()):
+                self.add(charge, -sign)
+
+    def lend(self, charge: Charge) -> None:
+        """Release a place until the end of the current trial, unless it is lent already."""
+        key = charge.job.number, charge.ordinal, charge.slot, charge.row
+        if not any(key in changes for changes in self._trials):
+            self._trials[-1][key] = charge, -1
+            self.add(charge, -1)
+
+    def assume(self, charge: Charge) -> None:
+        """Charge a place until the end of the current trial."""
+        self._trials[-1][id(charge)] = charge, 1
+        self.add(charge, 1)
+
+    def trial_slots(self) -> list[int]:
+        """Return the nodes that the current trial has changed."""
+        return list(dict.fromkeys(charge.slot for charge, _ in self._trials[-1].values() if charge.slot != NONE))
+
+    @contextmanager
+    def suspended(self, slot: int) -> Iterator[None]:
+        """Undo the open trials on one node inside the context. What is lent to one job is not free for the others."""
+        trials = self._trials
+        changes = [change for changes in trials for change in changes.values() if change[0].slot == slot]
+        self._trials = [{key: change for key, change in kept.items() if change[0].slot != slot} for kept in trials]
+        for charge, sign in reversed(changes):
+            self.add(charge, -sign)
+        try:
+            yield
+        finally:
+            self._trials = trials
+            for charge, sign in changes:
+                self.add(charge, sign)
+
+
+def by_slot(charges: Sequence[Charge]) -> dict[int, Place]:
+    """Add up places by node."""
+    sums: dict[int, Place] = {}
+    for charge in charges:
+        sums[charge.slot] = plus(sums.get(charge.slot, NOTHING), charge.place)
+    return sums

@@ -1,0 +1,313 @@
+"""Find places for the replacements of running copies, so that an update can reserve them before it stops the copies.
+
+As in Nomad, a copy keeps running while its replacement has no place. The search has the shape of Nomad's
+``evaluateNodePlan``: release what the old copy has, run the checks of an ordinary placement, and charge the result
+before the next copy. What a replacement needs beyond the old copy's place is reserved as a placeholder.
+
+Only capacity that is free now counts. A replacement without a place is queued (`RolloutProgress.queued`), and planners
+preempt for it. The reserved node is a guarantee, not a choice: a planner may still find a better one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Final
+
+import numpy as np
+from msgspec import Struct
+from msgspec.structs import replace
+
+from scheduler.engine import filters
+from scheduler.engine.rules.selectors import Int64s, Mask
+from scheduler.model.commands import Placement
+from scheduler.model.containers.task import has_local_volumes
+from scheduler.state.apply.placement.checks import check_node_rules
+from scheduler.state.capacity import places
+from scheduler.state.capacity.holds import NOMINATED
+from scheduler.state.capacity.places import NOTHING, Charge, Place
+from scheduler.state.store import StateStore
+from scheduler.state.tables.allocations import NONE
+from scheduler.state.tables.jobs import JobRecord
+from scheduler.state.tables.volumes import claims_of
+from scheduler.state.views import cluster_view, request_for
+
+STEP_MAX: Final = 128
+"""For how many copies one log entry looks for places. Those that inherit all that they need do not count."""
+FAILED_SEARCHES_MAX: Final = 4
+"""After this many searches of all nodes have failed, further copies try only their own nodes."""
+NODES_MAX: Final = 16
+"""How many nodes with room one search checks against all rules."""
+
+
+class Found(Struct, frozen=True):
+    """The result of a search. Allocations that are in neither list were not examined."""
+
+    allowed: Int64s
+    """The old allocations that may be replaced now."""
+    waiting: list[int] = []
+    """Those whose replacements have no place."""
+    growth: list[Charge] = []
+    """What must be reserved for the `allowed` ones, on nodes and of the quota."""
+
+
+def reserve(store: StateStore, job: JobRecord, found: Found, stopped: Int64s, now_ms: int) -> None:
+    """Reserve the places of the allocations that were just `stopped`, and have their new revision."""
+    for charge in found.growth:
+        if charge.ordinal in stopped:
+            store.retention.reserve(job, charge.ordinal, charge.slot, charge.place, now_ms)
+
+
+def find(store: StateStore, job: JobRecord, chosen: Int64s, others: Int64s, now_ms: int) -> Found:
+    """Find places for the old allocations that a rollout has `chosen`, or else for as many of the `others`.
+
+    Both are ordinals in the order of their replacement. The state is left unchanged.
+    """
+    rest = chosen[~_need_nothing(store, job, chosen)]
+    if not len(rest):
+        return Found(chosen)
+    search = _Search(store, job, now_ms)
+    if not job.spec.update.is_rolling:
+        return _find_all(store, job, search, chosen, rest)
+    examined, allowed = rest[:STEP_MAX].tolist(), np.setdiff1d(chosen, rest, assume_unique=True)
+    with search.begin():
+        waiting = [ordinal for ordinal in examined if not search.add([ordinal])]
+    if waiting and (together := _Search(store, job, now_ms)).add_at_once(examined):
+        search, waiting = together, []
+    if waiting and job.spec.ordered:  # no copy may overtake another
+        return Found(chosen[: np.flatnonzero(chosen == waiting[0])[0]], waiting[:1], search.growth)
+    if waiting:
+        allowed = np.concatenate([allowed, _substitutes(store, job, search, np.append(rest[STEP_MAX:], others))])
+    return Found(np.concatenate([allowed, np.array(search.added, dtype=np.int64)]), waiting, search.growth)
+
+
+def _substitutes(store: StateStore, job: JobRecord, search: _Search, ordinals: Int64s) -> Int64s:
+    """Add a few allocations that fit on their own nodes to a search, and return those that need no search."""
+    needs_nothing = _need_nothing(store, job, ordinals)
+    rest = ordinals[~needs_nothing]
+    view, rows = cluster_view(store, ()), job.newest[rest]
+    slots, need = store.attempts.node.gather(rows), np.array(store.nodes.vector(job.need))[:, None]
+    left = np.subtract(view.capacity, view.used)[:, slots] + store.attempts.vectors(rows, view.resources)
+    may_fit = (need <= left).all(axis=0) & view.ready[slots] & _suitable(store, job)[slots]
+    with search.begin():
+        for ordinal in rest[may_fit][:STEP_MAX].tolist():
+            search.add([ordinal])
+    free: Int64s = ordinals[needs_nothing]
+    return free
+
+
+def _find_all(store: StateStore, job: JobRecord, search: _Search, chosen: Int64s, rest: Int64s) -> Found:
+    """Find places for all copies of a `Recreate` or none. A large job gets them in steps, once they seem to exist."""
+    is_large = len(rest) > STEP_MAX
+    needs_place = chosen if job.spec.gang else chosen[job.newest[chosen] != NONE]
+    examined = (needs_place if len(needs_place) <= STEP_MAX else rest[:STEP_MAX]).tolist()
+    if (is_large and not _has_room_for_all(store, job, len(needs_place))) or not search.add_at_once(examined):
+        return Found(chosen[:0], examined)
+    return Found(rest[:STEP_MAX] if is_large else chosen, [], search.growth)
+
+
+def _has_room_for_all(store: StateStore, job: JobRecord, count: int) -> bool:
+    """Return whether the amounts and the quota suffice for the job's `count` old copies, once all have ended."""
+    view, attempts, rows = cluster_view(store, ()), store.attempts, job.newest[job.newest != NONE]
+    rows = rows[attempts.are_live(rows) & (attempts.stop_index.gather(rows) == 0)]
+    left, had = np.subtract(view.capacity, view.used), attempts.vectors(rows, view.resources)
+    np.add.at(left.T, attempts.node.gather(rows), had.T)
+    need = np.array(store.nodes.vector(job.need))
+    room = (left[need > 0] // need[need > 0, None]).min(axis=0, initial=1 if job.ports or job.is_system else count)
+    freed = {name: -len(rows) * amount for name, amount in attempts.usage(rows.item(0)).items()} if len(rows) else {}
+    is_within_quota = not store.namespaces.shortfalls(job.namespace, job.usage, len(rows), held=freed)
+    return is_within_quota and room[view.ready & _suitable(store, job)].clip(0).sum() >= len(rows)
+
+
+def _need_nothing(store: StateStore, job: JobRecord, ordinals: Int64s) -> Mask:
+    """Return which allocations have never been placed, or certainly inherit all that they need."""
+    attempts, rows = store.attempts, job.newest[ordinals]
+    needs_nothing: Mask = (rows == NONE) & (job.spec.update.is_rolling or not job.spec.gang)
+    is_over_quota = store.namespaces.shortfalls(job.namespace, job.usage, 0)
+    if is_over_quota or store.jobs.depends_on_workloads(job) or has_local_volumes(job.spec.workload.task):
+        return needs_nothing
+    (live,) = (rows != NONE).nonzero()
+    live = live[attempts.are_live(rows[live])]
+    view = cluster_view(store, ())
+    # A copy on a lost node serves nobody, and must not hold up the rollout if it will fit when the node returns.
+    is_open = view.ready.copy()
+    is_open[list(store.nodes.lost)] = True
+    is_open[list(store.holds.on)] = False
+    is_open &= _suitable(store, job) & np.less_equal(view.used, view.capacity).all(axis=0)
+    needs_nothing[live] = is_open[attempts.node.gather(rows[live])] & store.placeholders.ledger.suffice(rows[live], job)
+    return needs_nothing
+
+
+def _suitable(store: StateStore, job: JobRecord) -> Mask:
+    """Return the nodes that a revision could use if they were empty and ready."""
+    view = cluster_view(store, ())
+    request = request_for(job, view.resources)
+    masks = [filters.large_enough(view, request.need), *filters.static_masks(view, request)]
+    suitable: Mask = np.logical_and.reduce(masks) & (not request.needs_unknown_resource(view))
+    return suitable
+
+
+def nodes_with_room(store: StateStore, job: JobRecord, ordinal: int) -> list[int]:
+    """Return the nodes on which an allocation fits beside all that is charged, whatever the state of the nodes."""
+    view = cluster_view(store, ())
+    is_usable = np.zeros(len(view), dtype=bool)
+    is_usable[job.system_slots[ordinal] if job.is_system else list(store.nodes.slot_of.values())] = True
+    volumes = store.volumes.rule(claims_of(job.spec.workload, ordinal))
+    request = replace(request_for(job, view.resources), volumes=volumes)
+    verdicts = filters.verdicts(replace(view, ready=is_usable, present=is_usable), request, view.used)
+    slots: list[int] = np.flatnonzero(verdicts == filters.FITS).tolist()
+    return slots
+
+
+def is_running(store: StateStore, rows: Int64s) -> Mask:
+    """Return which attempts are live, and neither stopping nor given up with their node."""
+    running: Mask = store.attempts.awaited(rows) & (store.attempts.stop_index.gather(rows) == 0)
+    return running
+
+
+class _Search:
+    """Places for replacements, each of which is charged while the next is looked for.
+
+    Attributes:
+        added: The allocations that may be replaced.
+        growth: See `Found`.
+    """
+
+    def __init__(self, store: StateStore, job: JobRecord, now_ms: int) -> None:
+        self.added: list[int] = []
+        self.growth: list[Charge] = []
+        self._store = store
+        self._ledger = store.placeholders.ledger
+        self._job = store.revisions.replacing(job)
+        self._now_ms = now_ms
+        self._failures = 0
+        self._last_found = NONE
+
+    @contextmanager
+    def begin(self) -> Iterator[None]:
+        """Charge the growth so far, and count the job's shared placeholders as free, inside the context."""
+        with self._store.placeholders.lent(self._job, (), self._store.placeholders.shared(self._job)):
+            for charge in self.growth:
+                self._ledger.assume(charge)
+            yield
+
+    def add_at_once(self, ordinals: Sequence[int]) -> bool:
+        """Like `add`, for a whole step. The places of the job's surplus copies count too, because they are stopping."""
+        job, attempts = self._job, self._store.attempts
+        rows = np.concatenate([job.newest[job.wanted :], job.newest[list(job.gaps)]])
+        rows = rows[rows != NONE]
+        with self.begin():
+            return self.add(ordinals, rows[attempts.awaited(rows)][:STEP_MAX].tolist())
+
+    def add(self, ordinals: Sequence[int], surplus: Sequence[int] = ()) -> bool:
+        """Find places for copies that stop together, and for which the attempts in `surplus` stop too."""
+        job, placeholders = self._job, self._store.placeholders
+        optional = list(filter(self._is_down_anyway, ordinals))
+        had = {ordinal: placeholders.inherited(job, ordinal) for ordinal in ordinals}
+        spare = [self._ledger.of_attempt(row) for row in surplus]
+        with placeholders.lent(job, ordinals, spare):
+            found = self._assume_all(ordinals, optional)
+        if found is None:
+            return False
+        if self._store.namespaces.has_quota(job.namespace):
+            spare += [Charge(job, NONE, NONE, self._store.attempts.usage(row)) for row in surplus]
+            if not self._add_quota(found, had, places.by_slot(spare).get(NONE, NOTHING)):
+                return False
+        for charge in _growth(found, had, spare):
+            self.growth.append(charge)
+            self._ledger.assume(charge)
+        self.added += ordinals
+        return True
+
+    def _add_quota(self, found: list[Charge], had: dict[int, list[Charge]], spare: Place) -> bool:
+        """Return whether the quota allows the places that were found. If so, add it to them and to what was had."""
+        job, placeholders = self._job, self._store.placeholders
+        balance = placeholders.quota_balance(job, had, {name: -amount for name, amount in spare.items()})
+        if self._store.namespaces.shortfalls(job.namespace, job.usage, max(1, len(found)), held=balance):
+            return False
+        found += [Charge(job, charge.ordinal, NONE, job.usage) for charge in found]
+        for ordinal, charges in had.items():
+            charges.append(Charge(job, ordinal, NONE, placeholders.own_quota(job, ordinal)))
+        return True
+
+    def _assume_all(self, ordinals: Sequence[int], optional: Sequence[int]) -> list[Charge] | None:
+        """Charge a place for each allocation, first for those that can stay. Return None if one has no place."""
+        found = {ordinal: self._assume(ordinal, self._own_nodes(ordinal)) for ordinal in ordinals}
+        for ordinal in ordinals:
+            found[ordinal] = found[ordinal] or self._assume(ordinal, self._other_nodes(ordinal))
+            if found[ordinal] is None and ordinal not in optional:
+                return None
+        return list(filter(None, found.values()))
+
+    def _is_down_anyway(self, ordinal: int) -> bool:
+        """Return whether an allocation does not run, and would have no better chance with the revision that it has.
+
+        Otherwise it waits like a running one. It may be down for a moment only.
+        """
+        store, job, row = self._store, self._job, self._job.newest_row(ordinal)
+        if row == NONE or (is_running(store, np.array([row]))[0] and not store.attempts.lost_index[row]):
+            return False
+        with store.placeholders.lent(job, (ordinal,)):
+            if store.attempts.lost_index[row] and store.attempts.node[row] in nodes_with_room(store, job, ordinal):
+                return True
+            could_return = nodes_with_room(store, store.revisions.record(job, ordinal), ordinal)
+        return not could_return and bool(_suitable(store, job).any())
+
+    def _own_nodes(self, ordinal: int) -> list[int]:
+        """Return the nodes on which an allocation has or waits for a place."""
+        store, job = self._store, self._job
+        nominated = (hold for kind in NOMINATED for hold in store.holds.of(job.number, kind) if hold.ordinal == ordinal)
+        own = [charge.slot for charge in store.placeholders.inherited(job, ordinal)]
+        return [job.system_slots[ordinal]] if job.is_system else [*own, *(hold.slot for hold in nominated)]
+
+    def _other_nodes(self, ordinal: int) -> Iterator[int]:
+        """Yield nodes that may have room for an allocation."""
+        store, job, row = self._store, self._job, self._job.newest_row(ordinal)
+        is_kept_on_lost_node = row != NONE and store.attempts.lost_index[row] and not store.attempts.is_abandoned(row)
+        if job.is_system or is_kept_on_lost_node or self._failures >= FAILED_SEARCHES_MAX:
+            return
+        if self._last_found != NONE:
+            yield self._last_found
+        slots = [slot for slot in nodes_with_room(store, job, ordinal) if store.nodes.capacities.ready[slot]]
+        # Nodes with holds often turn out to have no room.
+        slots.sort(key=lambda slot: slot in store.holds.on)
+        for slot in slots[:NODES_MAX]:
+            self._last_found = slot
+            yield slot
+        self._failures += 1
+
+    def _assume(self, ordinal: int, slots: Iterable[int]) -> Charge | None:
+        """Charge a replacement's place on the first node that passes all checks, and return it."""
+        store, job = self._store, self._job
+        for slot in slots:
+            node = store.nodes.entries[slot]
+            placement = Placement(job.allocation(ordinal), 0, job.version, node.node, node.generation)
+            if slot in store.nodes.removed or check_node_rules(store, job, ordinal, placement, self._now_ms):
+                continue
+            place = places.requested(job, ordinal)
+            if job.spec.gpu_thousandths or job.exclusive_cpus:
+                free = store.precedence.available_to(job, ordinal, slot, self._now_ms)
+                gpus, cpus = store.allocate_hardware(job, slot, free)
+                place = places.with_devices(place, gpus, cpus)
+                store.nodes.gpus.release(slot, gpus)  # the ledger allocates them again
+                store.nodes.cpus.release(slot, cpus)
+            charge = Charge(job, ordinal, slot, place, runs=True)
+            self._ledger.assume(charge)
+            return charge
+        return None
+
+
+def _growth(found: Sequence[Charge], had: dict[int, list[Charge]], surplus: Sequence[Charge]) -> Iterator[Charge]:
+    """Yield what each new place needs beyond the allocation's old one, and beyond what the others leave unused."""
+    own = {ordinal: places.by_slot(charges) for ordinal, charges in had.items()}
+    unused = places.by_slot([*surplus, *(charge for charges in had.values() for charge in charges)])
+    for charge in found:
+        kept = places.common(charge.place, own[charge.ordinal].get(charge.slot, NOTHING))
+        unused[charge.slot] = places.minus(unused.get(charge.slot, NOTHING), kept)
+    for charge in found:
+        lacking = places.minus(charge.place, own[charge.ordinal].get(charge.slot, NOTHING))
+        # That comes through the job's shared placeholders, which stand for no copy.
+        shared = places.common(lacking, places.shareable(unused[charge.slot]))
+        unused[charge.slot] = places.minus(unused[charge.slot], shared)
+        if growth := places.minus(lacking, shared):
+            yield Charge(charge.job, charge.ordinal, charge.slot, growth)

@@ -1,0 +1,443 @@
+"""Decide when placeholders begin, shrink and end.
+
+An attempt that ends leaves its place and its quota to its successor, cut down to what that needs. If an update or a
+scale-down stopped it, the rest is shared by the job for as long as one of its allocations lacks a place.
+
+A placeholder is charged only while it fits and its job could use the node. Otherwise it ends, unless its allocation can
+run nowhere else: a database that was preempted or drained gets its place back as soon as the node has room.
+
+Releasing placeholders at every change of a job or a node would be easy to forget. So `settle` runs after each command,
+and examines the jobs that were saved and the nodes that have changed. `expiry` ends those that are never used.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from itertools import chain
+from typing import Any, Final
+
+import numpy as np
+from msgspec import Struct
+from msgspec.structs import replace
+
+from scheduler.engine.rules.selectors import required_node_affinity
+from scheduler.engine.rules.taints import untolerated
+from scheduler.model.resources import RESOURCES, amounts_of, capacity_fields
+from scheduler.model.types import ALL_POOLS, NodeState, ResolvedJob
+from scheduler.state.blame import WorkingOn
+from scheduler.state.capacity import places
+from scheduler.state.capacity.free import FreeCapacity
+from scheduler.state.capacity.holds import HoldKind, Holds
+from scheduler.state.capacity.placeholders import SHARED, Placeholder, Placeholders
+from scheduler.state.capacity.places import NOTHING, Charge, Place
+from scheduler.state.capacity.precedence import Precedence
+from scheduler.state.evaluations import expects_attempt
+from scheduler.state.results import Change
+from scheduler.state.tables.allocations import NONE, AttemptTable
+from scheduler.state.tables.jobs import JobRecord, JobTable
+from scheduler.state.tables.namespaces import NamespaceTable
+from scheduler.state.tables.nodes import NodeTable
+
+OWNERS_MAX: Final = 1024
+"""A job's further places are shared, which adds them up by node. That bounds the work of stopping or updating it."""
+
+
+class Ended(Struct, frozen=True):
+    """What an attempt that is about to end may leave behind. Its row may be gone by then."""
+
+    charge: Charge
+    quota: Place
+    count: int
+    """See `Placeholder.count`."""
+    is_stopped: bool
+
+
+class Retention:
+    """The rules that change `Placeholders`. Times are Unix milliseconds."""
+
+    def __init__(
+        self,
+        jobs: JobTable,
+        nodes: NodeTable,
+        attempts: AttemptTable,
+        namespaces: NamespaceTable,
+        holds: Holds,
+        placeholders: Placeholders,
+        precedence: Precedence,
+    ) -> None:
+        self._jobs = jobs
+        self._nodes = nodes
+        self._attempts = attempts
+        self._namespaces = namespaces
+        self._holds = holds
+        self._revisions = holds.revisions
+        self._placeholders = placeholders
+        self._precedence = precedence
+        self.changed_jobs: dict[int, None] = {}
+        """The jobs whose needs the current command may have changed."""
+        self._released: dict[str, None] = {}
+        """The jobs that `settle` has taken something from."""
+
+    # When an attempt ends
+
+    def before_end(self, row: int) -> Ended | None:
+        """Describe a live attempt for `keep`, or return None if it leaves nothing."""
+        attempts = self._attempts
+        job = self._jobs.by_number[attempts.job[row]]
+        is_stopped = attempts.stop_index[row] > 0
+        if job.stopped or job.newest_row(attempts.ordinal[row]) != row or (is_stopped and self._makes_way(job, row)):
+            return None
+        has_quota = self._namespaces.has_quota(job.namespace) and row not in attempts.uncharged
+        quota = attempts.usage(row) if has_quota else NOTHING
+        return Ended(self._placeholders.ledger.of_attempt(row), quota, self._count_of(job, row), is_stopped)
+
+    def _makes_way(self, job: JobRecord, row: int) -> bool:
+        """Return whether an attempt was stopped in order to free its capacity for others."""
+        slot = self._attempts.node[row]
+        if self._attempts.version[row] < job.revision_start:
+            return False
+        if self._attempts.epoch[row] <= job.runs.start_index:
+            # A starving job counts on the end of batch work. Periodic runs that replace each other would never end.
+            return any(self._holds.on_node(slot, (HoldKind.RESERVATION,)))
+        is_preempted = any(other.spec.priority > job.spec.priority for other, _ in self._holds.nominated_on(slot))
+        return job.spec.gang and job.wants(self._attempts.ordinal[row]) and self.suits(job, slot) and not is_preempted
+
+    def _count_of(self, job: JobRecord, row: int) -> int:
+        return _concurrency(self._jobs.spec_of(job, self._attempts.version[row]))
+
+    def keep(self, ended: Ended, now_ms: int) -> dict[str, Any]:
+        """Keep what the job needs of an attempt that has just ended, and return the fields for its trace event."""
+        job, ordinal, slot = ended.charge.job, ended.charge.ordinal, ended.charge.slot
+        for where, place in ((slot, ended.charge.place), (NONE, ended.quota)):
+            if place:
+                self._add(self._new(job, ordinal, where, place, ended.count, now_ms), shares_rest=ended.is_stopped)
+        fields, successor = {}, self._revisions.record(job, ordinal)
+        if places.fit_count(self._placeholders.place_of(job, ordinal, slot), successor, 1):
+            fields["held"] = successor.resource_fields["requests"]
+        if shared := self._placeholders.place_of(job, SHARED, slot):
+            amounts = [shared.get(name, 0) for name in RESOURCES]
+            fields["shared"] = capacity_fields(amounts_of(amounts, RESOURCES))
+        return fields
+
+    def keep_quota(self, job: JobRecord, row: int, now_ms: int) -> None:
+        """Share the quota of an attempt on a lost node that is no longer charged, and has no successor."""
+        if self._namespaces.has_quota(job.namespace) and not job.stopped:
+            self._add(self._new(job, SHARED, NONE, self._attempts.usage(row), self._count_of(job, row), now_ms))
+
+    def will_be_kept_from(self, job: JobRecord, row: int) -> bool:
+        """Return whether a stopping attempt's place will pass to a new revision that `job` does not outrank."""
+        owner, attempts = self._jobs.by_number[self._attempts.job[row]], self._attempts
+        if owner.stopped or owner.spec.priority < job.spec.priority or owner.newest_row(attempts.ordinal[row]) != row:
+            return False
+        successor = self._revisions.record(owner, attempts.ordinal[row])
+        return attempts.version[row] < successor.revision_start and self.suits(successor, attempts.node[row])
+
+    def reserve(self, job: JobRecord, ordinal: int, slot: int, growth: Place, now_ms: int) -> None:
+        """Add to an allocation's placeholder on a node or the quota. It is taken from the shared one first."""
+        count, before = _concurrency(job.spec), self._placeholders.slot_of(job, ordinal)
+        if NONE not in (slot, before) and (before != slot or not self._placeholders.place_of(job, ordinal, slot)):
+            left = self._pop(job, ordinal, before)
+            if left.is_charged:
+                self._add(replace(left, ordinal=SHARED))
+        if slot in self._placeholders.of(job, SHARED):
+            shared = self._pop(job, SHARED, slot)
+            self._put(replace(shared, place=dict(places.minus(shared.place, growth))))
+        self._add(self._new(job, ordinal, slot, growth, count, now_ms), shares_rest=True)
+
+    # When an attempt is placed
+
+    def is_involved(self, job: JobRecord, slots: Mapping[int, int]) -> bool:
+        """Return whether placements, given as slots by ordinal, need `taking`."""
+        if self._placeholders.has(job) or not self._placeholders.on.keys().isdisjoint(slots.values()):
+            return True
+        return self._namespaces.has_quota(job.namespace) and any(self._is_lost_and_outdated(job, one) for one in slots)
+
+    def _is_lost_and_outdated(self, job: JobRecord, ordinal: int) -> bool:
+        row = job.newest_row(ordinal)
+        return row != NONE and self._attempts.is_abandoned(row) and self._attempts.version[row] < job.revision_start
+
+    @contextmanager
+    def taking(self, job: JobRecord, ordinal: int, slot: int, now_ms: int) -> Iterator[list[int]]:
+        """Free the placeholders that a placement may take, and put back what it leaves. Append its row to the list."""
+        placeholders, stored = self._placeholders, job.stored
+        shares_rest = bool(placeholders.of(job, SHARED)) or self._is_lost_and_outdated(job, ordinal)
+        freed = self._own_in_reach(job, ordinal, slot)
+        counts = [one.count for one in freed] or [self._count_of(job, job.newest_row(ordinal)) if shares_rest else 0]
+        quota = places.plus(placeholders.place_of(job, SHARED, NONE), placeholders.own_quota(job, ordinal))
+        for placeholder in freed:
+            placeholders.remove(placeholder)
+        lower, rows = self._in_the_way(job, ordinal, slot), list[int]()
+        for placeholder in lower:
+            placeholders.remove(placeholder)
+        yield rows
+        if shares_rest:  # its siblings may have counted on the shared capacity that it took instead of its own
+            rest = places.by_slot([placeholders.charge_of(one) for one in freed if one.is_charged])
+            rest[slot] = places.minus(rest.get(slot, NOTHING), placeholders.ledger.of_attempt(rows[0]).place)
+            rest[NONE] = places.minus(quota, job.usage) if self._namespaces.has_quota(job.namespace) else NOTHING
+            for where, place in sorted(rest.items()):
+                self._add(self._new(stored, SHARED, where, place, min(counts), now_ms))
+        for placeholder in sorted(lower, key=_rank):
+            self._put(placeholder)
+        self.note_freed(slot)  # a nomination may have kept a placeholder out
+
+    def _own_in_reach(self, job: JobRecord, ordinal: int, slot: int) -> list[Placeholder]:
+        """Return the placeholders of its own job that a placement frees. The members of a gang may change places."""
+        own, shared = self._placeholders.of(job, ordinal), self._placeholders.of(job, SHARED)
+        on_node = self._placeholders.on.get(slot, {}).values() if job.spec.gang else ()
+        members = (one for one in on_node if one.job == job.number and one.ordinal not in (ordinal, SHARED))
+        swapped = [one for one in members if one.ordinal in job.pending]
+        return [*own.values(), *(shared[key] for key in (slot, NONE) if key in shared), *swapped]
+
+    def _in_the_way(self, job: JobRecord, ordinal: int, slot: int) -> list[Placeholder]:
+        """Return the placeholders of lower priorities on a node, unless the allocation fits beside them."""
+        if not self._placeholders.any_below(job.spec.priority):
+            return []
+        needed = places.requested(job, ordinal)
+        is_free = self._placeholders.ledger.free_part(job, slot, needed) == needed
+        if is_free and FreeCapacity(self._nodes, self._attempts, slot).check(job) is None:
+            return []
+        on_node = self._placeholders.on.get(slot, {}).values()
+        return [one for one in on_node if one.is_charged and one.priority < job.spec.priority]
+
+    # Adding placeholders
+
+    def _new(self, job: JobRecord, ordinal: int, slot: int, place: Place, count: int, now_ms: int) -> Placeholder:
+        by_key, count = dict(sorted(place.items())), min(count, _concurrency(job.spec))
+        since_ms = max(now_ms, job.status.time_ms)
+        return Placeholder(slot, job.number, ordinal, by_key, job.spec.priority, job.version, count, since_ms)
+
+    def _pop(self, job: JobRecord, ordinal: int, slot: int) -> Placeholder:
+        placeholder = self._placeholders.of(job, ordinal)[slot]
+        self._placeholders.remove(placeholder)
+        return placeholder
+
+    def _add(self, added: Placeholder, *, shares_rest: bool = False) -> None:
+        """Add to a placeholder what its allocation needs of `added`."""
+        job, ordinal, slot = self._jobs.by_number[added.job], added.ordinal, added.slot
+        place: Place = added.place
+        count = added.count
+        if slot in self._placeholders.of(job, ordinal):
+            before = self._pop(job, ordinal, slot)
+            place, count = places.plus(place, before.place), min(count, before.count)
+        if ordinal == SHARED:
+            kept = self._shared_part(job, slot, place)
+            self.changed_jobs[job.number] = None
+        else:
+            kept = self._own_part(job, added, place)
+            rest = places.minus(place, kept)
+            if rest and (shares_rest or (not kept and expects_attempt(job, self._attempts, ordinal))):
+                self._add(self._new(job, SHARED, slot, rest, count, added.since_ms))
+        if kept:
+            self._put(self._new(job, ordinal, slot, kept, count, added.since_ms))
+
+    def _shared_part(self, job: JobRecord, slot: int, place: Place) -> Place:
+        count = _concurrency(job.spec)
+        if slot == NONE:
+            return places.common(place, places.times(job.usage, count))
+        return places.shareable(places.useful_part(place, job, 0, count))
+
+    def _own_part(self, job: JobRecord, added: Placeholder, place: Place) -> Place:
+        ordinal, slot, owners = added.ordinal, added.slot, self._placeholders.by_job.get(job.number, ())
+        is_beyond_limit = len(owners) >= OWNERS_MAX and ordinal not in owners and not (job.is_pinned or job.spec.gang)
+        is_reserved_elsewhere = slot != NONE and self._placeholders.slot_of(job, ordinal) != NONE
+        if is_beyond_limit or is_reserved_elsewhere or not self._has_successor(job, added):
+            return NOTHING
+        successor = self._revisions.record(job, ordinal)
+        own = places.common(place, successor.usage) if slot == NONE else places.useful_part(place, successor, ordinal)
+        suffices = own == successor.usage if slot == NONE else places.fit_count(own, successor, 1) > 0
+        # Siblings that have outgrown their places would each wait for the other's. One that grows has yet to inherit.
+        row = job.newest_row(ordinal)
+        return own if suffices or job.is_pinned or (row != NONE and self._attempts.is_live(row)) else NOTHING
+
+    def _has_successor(self, job: JobRecord, placeholder: Placeholder) -> bool:
+        """Return whether a placeholder's allocation is about to need it."""
+        ordinal, slot, row = placeholder.ordinal, placeholder.slot, job.newest_row(placeholder.ordinal)
+        if job.is_system and slot != NONE and job.ordinal_on.get(slot) != ordinal:
+            return False  # the ordinal has passed to another node
+        if ordinal in job.pending:
+            return job.is_pinned or job.delay.until_ms <= placeholder.since_ms  # a delay may last for hours
+        if row != NONE and self._attempts.is_live(row) and not self._attempts.is_abandoned(row):
+            return self._attempts.stop_index[row] > 0 and job.wants(ordinal)
+        # One that waits for an earlier allocation of an ordered service must not keep that from the only place.
+        return (job.is_pinned or job.progress.recreating) and expects_attempt(job, self._attempts, ordinal)
+
+    def _put(self, placeholder: Placeholder) -> None:
+        """Store a placeholder, and charge it if it may be. If it may not, or that is not certain, `settle` decides."""
+        job, slot = self._revisions.record(self._jobs.by_number[placeholder.job], placeholder.ordinal), placeholder.slot
+        free = dict(self._placeholders.ledger.free_part(job, slot, placeholder.place))
+        if slot == NONE and placeholder.ordinal != SHARED and free != placeholder.place:
+            self._add(replace(placeholder, ordinal=SHARED, place=free))
+            return
+        if placeholder.ordinal == SHARED:  # any part of it is of use
+            if not free:
+                return
+            placeholder = replace(placeholder, place=free)
+        is_charged = slot == NONE or (free == placeholder.place and self.suits(job, slot))
+        self._placeholders.put(replace(placeholder, is_charged=is_charged))
+        if not is_charged or slot in self._holds.on:
+            self._nodes.altered[slot] = None
+
+    def suits(self, job: JobRecord, slot: int) -> bool:
+        """Return whether a node admits the job, apart from its other workloads. It need not be schedulable yet."""
+        spec, nodes, node = job.spec, self._nodes, self._nodes.entries[slot]
+        if node.state is not NodeState.READY or slot in nodes.removed or (node.lost_index and not job.is_pinned):
+            return False
+        return self.matches(job, slot) and not untolerated(spec.tolerations, node.all_taints())
+
+    def matches(self, job: JobRecord, slot: int) -> bool:
+        """Return whether the job selects a node, and would fit there alone."""
+        spec, nodes, need = job.spec, self._nodes, self._nodes.vector(job.need)
+        if spec.pool not in (nodes.entries[slot].pool, ALL_POOLS):
+            return False
+        if not all(slot in nodes.label_index.labels.get(label, ()) for label in spec.node_selector):
+            return False
+        terms = spec.rules.node_terms
+        if terms is not None and not required_node_affinity(terms, nodes.names, nodes.topology())[slot]:
+            return False
+        return nodes.capacities.fits(slot, need, (0,) * len(need))
+
+    # After each command
+
+    def release(self, job: JobRecord, ordinal: int) -> None:
+        """End the placeholders of an allocation that no longer needs a place, or the `SHARED` ones."""
+        if self._placeholders.of(job, ordinal):
+            self._placeholders.release(job, ordinal)
+            self._released[job.id] = None
+
+    def note_freed(self, slot: int) -> None:
+        """Note that a node may have room again for a placeholder that is not charged."""
+        if slot in self._placeholders.uncharged_on:
+            self._nodes.altered[slot] = None
+
+    def settle(self, index: int) -> list[Change]:
+        """Bring the placeholders up to date with the command at a log index, and return the trace events."""
+        placeholders, altered = self._placeholders, self._nodes.altered
+        if placeholders.by_job:
+            if altered:  # an allocation may have got a node back
+                self.changed_jobs |= dict.fromkeys(placeholders.sharing)
+            for number in sorted(filter(placeholders.by_job.__contains__, self.changed_jobs)):
+                with WorkingOn(self._jobs.by_number[number].id):
+                    self._trim(self._jobs.by_number[number])
+            for slot in sorted(filter(placeholders.on.__contains__, altered)):
+                self._refit(slot)
+            if NONE in placeholders.on:
+                self._refit_quotas()
+        self.changed_jobs.clear()
+        altered.clear()
+        released, self._released = self._released, {}
+        self._jobs.unblock_events += bool(released)
+        return [("hold-released", {"index": index, "job": job}) for job in sorted(released)]
+
+    def _trim(self, job: JobRecord) -> None:
+        """Cut a job's placeholders down to what it needs."""
+        placeholders = self._placeholders
+        outdated = [
+            one
+            for one in placeholders.of_job(job)
+            if one.version != job.version or not (one.ordinal == SHARED or self._has_successor(job, one))
+        ]
+        for placeholder in outdated:
+            placeholders.remove(placeholder)
+            self._released[job.id] = None
+        for placeholder in sorted(outdated, key=_rank):
+            self._add(placeholder, shares_rest=placeholder.is_charged)
+        if placeholders.of(job, SHARED) and not self.lacks_place(job):
+            self.release(job, SHARED)
+
+    def lacks_place(self, job: JobRecord) -> bool:
+        """Return whether an allocation that the job had or that an update added will need more than its own place."""
+        shared, attempts = self._placeholders.of(job, SHARED).values(), self._attempts
+        if job.is_system or job.delay.until_ms > max(one.since_ms for one in shared):
+            return False  # a system job goes first on its nodes anyway
+        count = min(one.count for one in shared)
+        for ordinal in chain(job.pending.ready(), job.pending.in_backoff(), self._to_be_placed(job)):
+            row, slot = job.newest_row(ordinal), self._placeholders.slot_of(job, ordinal)
+            is_entitled = ordinal < job.replicas and (row != NONE or ordinal >= count)
+            is_to_come = (row != NONE and attempts.is_live(row)) or expects_attempt(job, attempts, ordinal)
+            if is_entitled and is_to_come and not self.is_sufficient(job, ordinal, slot):
+                return True
+        return False
+
+    def is_sufficient(self, job: JobRecord, ordinal: int, slot: int) -> bool:
+        """Return whether an allocation's own placeholder on a node is all that it needs beyond a live attempt there."""
+        place, row = (
+            NOTHING if slot == NONE else self._placeholders.place_of(job, ordinal, slot),
+            job.newest_row(ordinal),
+        )
+        if place and row != NONE and self._attempts.is_live(row) and self._attempts.node[row] == slot:
+            place = places.plus(place, self._placeholders.ledger.of_attempt(row).place)
+        return places.fit_count(place, self._revisions.record(job, ordinal), 1) > 0
+
+    def _to_be_placed(self, job: JobRecord) -> Iterator[int]:
+        """Yield the allocations that wait for their turn, or whose live attempts leave a successor no place."""
+        attempts, is_batch = self._attempts, job.spec.workload.kind == "batch"
+        ordinals = job.ordinals[: job.admitted if is_batch else job.desired]
+        rows = job.newest[ordinals]
+        is_live = rows != NONE
+        is_live[is_live] = attempts.are_live(rows[is_live])
+        if not is_batch:
+            yield from ordinals[~is_live].tolist()
+        ordinals, rows = ordinals[is_live], rows[is_live]
+        slots = attempts.node.gather(rows)
+        is_outdated = (attempts.version.gather(rows) < job.revision_start) & job.rollout.is_active
+        is_replaced = is_outdated | (attempts.stop_index.gather(rows) > 0) | np.isin(slots, list(self._nodes.draining))
+        ordinals, rows, slots = ordinals[is_replaced], rows[is_replaced], slots[is_replaced]
+        is_open = self._nodes.table.columns["ready"].gather(slots) > 0
+        yield from ordinals[~(is_open & self._placeholders.ledger.suffice(rows, job))].tolist()
+
+    def _refit(self, slot: int) -> None:
+        """Charge a node's placeholders afresh, highest priority first, and end those that no longer fit."""
+        placeholders = self._placeholders
+        before = sorted(placeholders.on[slot].values(), key=_rank)
+        for placeholder in before:
+            placeholders.remove(placeholder)
+        for placeholder in before:
+            job = self._jobs.by_number[placeholder.job]
+            with WorkingOn(job.id):
+                self._put(placeholder)
+                after = placeholders.of(job, placeholder.ordinal).get(slot)
+                if after is not None and (not after.is_charged or self._precedence.keeps_out_nominees(placeholder)):
+                    placeholders.remove(after)
+                    if job.is_pinned and placeholder.ordinal != SHARED and slot not in self._nodes.removed:
+                        placeholders.put(replace(after, is_charged=False))
+            if placeholders.of(job, placeholder.ordinal).get(slot) != placeholder:
+                self._released[job.id] = None
+
+    def _refit_quotas(self) -> None:
+        """Cut down the held quota where a higher priority has taken it, or the quota was lowered."""
+        placeholders, usage = self._placeholders, self._namespaces.usage
+        for namespace in placeholders.namespaces():
+            held, quota = placeholders.held_quota(namespace), self._namespaces.get(namespace).quota
+            if any(name in held and usage.of(namespace)[name] > limit for name, limit in quota.items()):
+                on_quota = sorted(placeholders.on[NONE].values(), key=_rank)
+                before = [one for one in on_quota if self._jobs.by_number[one.job].namespace == namespace]
+                for placeholder in before:
+                    placeholders.remove(placeholder)
+                for placeholder in before:
+                    self._add(placeholder)
+                self._jobs.unblock_events += 1
+
+    def convert_holds(self, index: int) -> None:
+        """Turn the restart holds in a backup that 0.3.0 made at a log index into placeholders."""
+        holds = self._holds.pop_all(HoldKind.RESTART)
+        for job, hold in holds:
+            if hold.ordinal == SHARED:
+                for slot in (hold.slot, NONE) if self._namespaces.has_quota(job.namespace) else (hold.slot,):
+                    self._add(self._new(job, SHARED, slot, dict(hold.amounts), job.spec.replicas, hold.since_ms))
+                continue
+            row = job.newest_row(hold.ordinal if hold.inherited_from == NONE else hold.inherited_from)
+            if row != NONE and not self._attempts.is_live(row) and (ended := self.before_end(row)):
+                self.keep(ended, self._attempts.ended_ms[row])
+        if holds:
+            self.settle(index)
+
+
+def _rank(placeholder: Placeholder) -> tuple[object, ...]:
+    """Order placeholders by their claim to scarce capacity, in the same way on every replica."""
+    return -placeholder.priority, not placeholder.is_charged, placeholder.ordinal == SHARED, placeholder.key
+
+
+def _concurrency(spec: ResolvedJob) -> int:
+    """Return how many allocations of a job run at once, apart from a surge."""
+    return min(spec.replicas, spec.batch.parallelism or spec.replicas)
