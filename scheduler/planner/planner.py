@@ -191,7 +191,7 @@ class SchedulingCycle:
         self._successors: Collection[int] = ()
         """The allocations of the current job that did not fit with what they inherit, and so will not without it."""
         self._may_give_up = True
-        """False while the current job has yet to try the placeholders of lower priorities, and must not preempt."""
+        """False while the current job has yet to try further placeholders, and must not preempt."""
         self._blocked_count = 0
         planner.blocked_evals.expire()
 
@@ -547,13 +547,13 @@ class SchedulingCycle:
             return
         # Repacking knows nothing of what is lent.
         movable = movable and not (placeholders.has(job) or job.replaces)
-        with self._lending_for_turn(job):
-            self._may_give_up = not placeholders.any_below(job.spec.priority)
-            self._take_turn(job, limit, share_limit, movable=movable and self._may_give_up)
-            has_tried_all, self._may_give_up = self._may_give_up, True
-            if not has_tried_all and len(self.placements) == placed_before:
-                with self._lending(job, (), placeholders.lower(job)):
-                    self._take_turn(job, limit, share_limit, movable=False)
+        for others, is_last in placeholders.loans(job):
+            self._may_give_up = is_last
+            with self._lending(job, job.pending.ordinals() if job.spec.gang else (), others):
+                self._take_turn(job, limit, share_limit, movable=movable and is_last and not others)
+            if len(self.placements) > placed_before:
+                break
+        self._may_give_up = True
 
     def _lending_for_turn(self, job: JobRecord) -> AbstractContextManager[None]:
         """Lend a job its shared places. The members of a gang may also change places with each other."""

@@ -14,6 +14,7 @@ import heapq
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
+from itertools import islice
 from typing import Final, TypeVar
 
 from msgspec import Struct
@@ -33,6 +34,8 @@ SHARED: Final = -2
 """The ordinal of a placeholder that belongs to its job as a whole."""
 LENT_MAX: Final = 256
 """A search of all nodes is lent at most this many shared placeholders, and as many of lower priorities."""
+LENT_FIRST: Final = 8
+"""How many shared placeholders the first search is lent."""
 
 K = TypeVar("K")
 Key = tuple[int, int, int]
@@ -234,6 +237,20 @@ class Placeholders:
         on_nodes = (one for one in found if one.is_charged and one.slot != NONE)
         largest = heapq.nlargest(LENT_MAX, on_nodes, key=lambda one: (sum(one.place.values()), one.slot))
         return list(map(self.charge_of, largest))
+
+    def loans(self, job: JobRecord) -> Iterator[tuple[list[Charge], bool]]:
+        """Yield the placeholders with which a planner tries to place a job, each time with whether it is the last try.
+
+        Lending takes time, so a few of the job's shared places come first, then all, then those of lower priorities.
+        """
+        if len(self.of(job, SHARED)) > LENT_FIRST:
+            on_nodes = (one for one in self.of(job, SHARED).values() if one.is_charged and one.slot != NONE)
+            large_enough = (one for one in on_nodes if places.fit_count(one.place, job, 1))
+            yield list(map(self.charge_of, islice(large_enough, LENT_FIRST))), False
+        shared, has_lower = self.shared(job), self.any_below(job.spec.priority)
+        yield shared, not has_lower
+        if has_lower:
+            yield [*shared, *self.lower(job)], True
 
     def has_more_shared_than_lent(self, job: JobRecord) -> bool:
         """Return whether a job may have room of its own that a search with `shared` does not show."""

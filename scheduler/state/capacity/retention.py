@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from functools import cache
 from itertools import chain
 from typing import Any, Final
 
@@ -40,7 +41,7 @@ from scheduler.state.tables.namespaces import NamespaceTable
 from scheduler.state.tables.nodes import NodeTable
 
 OWNERS_MAX: Final = 1024
-"""A job's further places are shared, which adds them up by node. That bounds the work of stopping or updating it."""
+"""A job with more allocations shares their places, which adds them up by node. That makes its updates cheap."""
 
 
 class Ended(Struct, frozen=True):
@@ -238,10 +239,10 @@ class Retention:
         return places.shareable(places.useful_part(place, job, 0, count))
 
     def _own_part(self, job: JobRecord, added: Placeholder, place: Place) -> Place:
-        ordinal, slot, owners = added.ordinal, added.slot, self._placeholders.by_job.get(job.number, ())
-        is_beyond_limit = len(owners) >= OWNERS_MAX and ordinal not in owners and not (job.is_pinned or job.spec.gang)
+        ordinal, slot = added.ordinal, added.slot
         is_reserved_elsewhere = slot != NONE and self._placeholders.slot_of(job, ordinal) != NONE
-        if is_beyond_limit or is_reserved_elsewhere or not self._has_successor(job, added):
+        is_large = job.wanted > OWNERS_MAX and not (job.is_pinned or job.spec.gang)
+        if is_large or is_reserved_elsewhere or not self._has_successor(job, added):
             return NOTHING
         successor = self._revisions.record(job, ordinal)
         own = places.common(place, successor.usage) if slot == NONE else places.useful_part(place, successor, ordinal)
@@ -348,12 +349,12 @@ class Retention:
     def lacks_place(self, job: JobRecord) -> bool:
         """Return whether an allocation that the job had or that an update added will need more than its own place."""
         shared, attempts = self._placeholders.of(job, SHARED).values(), self._attempts
-        if job.is_system or job.delay.until_ms > max(one.since_ms for one in shared):
+        if job.is_system or all(job.delay.until_ms > one.since_ms for one in shared):
             return False  # a system job goes first on its nodes anyway
-        count = min(one.count for one in shared)
+        count = cache(lambda: min(one.count for one in shared))
         for ordinal in chain(job.pending.ready(), job.pending.in_backoff(), self._to_be_placed(job)):
             row, slot = job.newest_row(ordinal), self._placeholders.slot_of(job, ordinal)
-            is_entitled = ordinal < job.replicas and (row != NONE or ordinal >= count)
+            is_entitled = ordinal < job.replicas and (row != NONE or ordinal >= count())
             is_to_come = (row != NONE and attempts.is_live(row)) or expects_attempt(job, attempts, ordinal)
             if is_entitled and is_to_come and not self.is_sufficient(job, ordinal, slot):
                 return True

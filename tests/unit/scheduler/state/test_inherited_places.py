@@ -188,7 +188,7 @@ def test_places_beyond_the_limit_are_added_up_by_node(monkeypatch: pytest.Monkey
     world = Cluster(spec(cpu=100, replicas=5, **RECREATE))
     world.submit(spec(cpu=100, release=2, replicas=5, **RECREATE))
     stop_all(world)
-    assert sorted(one.place["cpu"] for one in world.state.store.placeholders.on[0].values()) == [100, 100, 100, 200]
+    assert sorted(one.place["cpu"] for one in world.state.store.placeholders.on[0].values()) == [500]
 
 
 @pytest.mark.parametrize("seed", seeds(200, in_ci=2))

@@ -227,7 +227,7 @@ def test_only_untied_holds_are_limited(monkeypatch) -> None:
     world = Cluster(job("web", replicas=3), database())
     for allocation in ("default/web.0", "default/web.1", "default/web.2", DB):
         world.ends(allocation, BAD)
-    assert list(map(len, world.state.store.placeholders.by_job.values())) == [1 + 1, 1], "the rest share one hold"
+    assert list(map(len, world.state.store.placeholders.by_job.values())) == [1, 1], "the untied ones share one"
 
 
 @pytest.mark.parametrize("mutations", [(), ("placeholders-not-charged",)])
