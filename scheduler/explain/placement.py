@@ -2,12 +2,14 @@
 
 Explanations run the planner's own filters and scores on the current state. For a job with pending allocations they
 describe the next one to be placed. For a placed job they describe its first allocation as if it were placed now,
-ignoring the capacity that it holds itself. Why an allocation is where it is comes from `choices` instead.
+ignoring the capacity that it holds itself. If a replacement waits, they describe that. Why an allocation is
+where it is comes from `choices` instead.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from operator import le
 from typing import Final
@@ -21,7 +23,7 @@ from scheduler.engine.filters import FITS, Verdicts
 from scheduler.engine.inputs import ClusterView, PlacementRequest
 from scheduler.engine.rules import gpus, selectors, taints, topology_spread
 from scheduler.engine.rules.domain_counts import combined_mask
-from scheduler.engine.rules.resources import Amounts, format_port
+from scheduler.engine.rules.resources import format_port
 from scheduler.engine.rules.selectors import Int64s, Mask
 from scheduler.engine.selection import preference_scores
 from scheduler.errors import NeverFits
@@ -132,7 +134,10 @@ def reason_only(state: ClusterState, record: JobRecord, why: str) -> Explanation
 
 def _explain(state: ClusterState, record: JobRecord, now_ms: int, absent: Sequence[str]) -> Explanation:
     ordinal = _ordinal_to_explain(record)
-    record = state.store.revisions.record(record, ordinal or 0)
+    if not len(record.pending) and (waiting := without_places(state.store, record, now_ms)):
+        ordinal = waiting[0]  # its replacement is what cannot be placed
+    else:
+        record = state.store.revisions.record(record, ordinal or 0)
     placeholders = state.store.placeholders
     own = record.pending.ordinals() if record.spec.gang else [ordinal or 0]
     with placeholders.lent(record, own, [*placeholders.shared(record), *placeholders.lower(record)]):
@@ -277,26 +282,43 @@ def describe_waiting_replacements(state: ClusterState, job: JobRecord, now_ms: i
         # If the copies stop together, one may wait only because of another.
         rows = (row for row in map(job.newest_row, ordinals[:NODES_SHOWN]) if row != NONE)
         remedies = next(filter(None, (_remedies_in_place(state, job, row) for row in rows)), "")
+    may_preempt = job.spec.preemption != "Never" and state.store.nodes.by_priority.any_below(job.spec.priority)
     return (
-        f"the rollout leaves {names}{more} alone while a replacement would have no place: "
-        f"{remedies or 'they do not fit together, or the free capacity or quota is held for other jobs'}; "
-        f"to go ahead anyway, run `skerry stop {job.id}` and submit the job again"
+        f"the rollout does not stop {names}{more} until there is a place for the replacement: "
+        f"{remedies or 'they do not fit together, or the free capacity or quota is held for other jobs'}"
+        f"{'; it preempts lower priorities if that is enough' * may_preempt}"
     )
 
 
 def _remedies_in_place(state: ClusterState, job: JobRecord, row: int) -> str:
-    """Say what would let the job's current revision replace an attempt on its own node, or return ""."""
-    store, slot = state.store, state.store.attempts.node[row]
+    """Say what would let the job's current revision replace its old copies on an attempt's node, or return ""."""
+    store, attempts, slot = state.store, state.store.attempts, state.store.attempts.node[row]
     view, request = state.cluster_view(), request_for(job, store.nodes.capacities.resources)
-    with ExitStack() as without_attempt:
-        freed: Amounts = {}
-        if store.is_live(row):
-            view, request = _without_attempt(state, view, request, row)
-            without_attempt.enter_context(store.jobs.workloads.without(job.id, slot))
-            freed = {name: -amount for name, amount in store.attempts.usage(row).items()}
-        if quota := over_quota(store.namespaces, job.namespace, job.usage, held=freed):
-            return f"{quota.reason}; {quota.change}"
+    on_node = (other for other in store.nodes.rows[slot] if attempts.job[other] == job.number)
+    old = [other for other in on_node if attempts.version[other] < job.revision_start]
+    count, freed = max(1, sum(job.is_replica(attempts.ordinal[other]) for other in old)), Counter[str]()
+    with ExitStack() as without_attempts:
+        for other in old:
+            view, request = _without_attempt(state, view, request, other)
+            without_attempts.enter_context(store.jobs.workloads.without(job.id, slot))
+            freed.subtract(attempts.usage(other))
+        if quota := over_quota(store.namespaces, job.namespace, job.usage, count, held=freed):
+            return f"apart from the copies to replace, {quota.reason}; run {quota.change}"
+        if count > 1 and (lacking := list(_lacking_together(view, request, slot, count))):
+            return "; ".join([*_eligibility_changes(state, view, request, slot), *lacking])
         return "; ".join(_changes(state, view, request, slot, if_empty=False))
+
+
+def _lacking_together(view: ClusterView, request: PlacementRequest, slot: int, count: int) -> Iterator[str]:
+    """Yield a remedy for each resource of which a node has too little for `count` allocations."""
+    for name in (*RESOURCES, *sorted(request.extended)):
+        free = max(0, int(filters.available_amounts(view, view.used, name)[1][slot]))
+        need, formatted = count * filters.requested_amount(view, request, name), _FORMATTERS.get(name, str)
+        if need > free:
+            yield (
+                f"free {formatted(need - free)} more {name} on {view.names[slot]} for the {count} copies there, "
+                f"or request at most {formatted(free // count)}"
+            )
 
 
 def check_feasible(state: ClusterState, job: ResolvedJob) -> NeverFits | None:

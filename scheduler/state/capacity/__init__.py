@@ -4,15 +4,16 @@ Capacity that a job *had*, or has reserved for a replacement, is a *placeholder*
 running attempt, so every placement rule sees it without special code. Capacity that a job *waits for* is often still in
 use, and cannot be charged. The job has a *hold* on it, and one predicate says whom that binds (`Precedence.binds`).
 
-A higher priority goes first. Within one priority, the order is:
+A higher priority goes before all of these. Within one priority, the order is:
 
-    Rank  What keeps the capacity  Made when                          Who else may use it
+    Rank  What keeps the capacity  Made when                          Who else, of that priority, may use it
     1     placeholder              an attempt ends, or is replaced    nobody
-    2     nomination               victims or moves free a node       nobody
-    3     booking                  a deadline needs a start time      work that ends before it starts; a smaller share
-    4     system job's claim       its allocation is pending          replacements, until it fits
-    5     reservation              a job starves (one job per pool)   work that ends before it starts; system jobs and
-                                                                      services that have run
+    2     nomination               a node is being freed for a job    nobody
+    3     booking                  a deadline needs a start time      backfill; namespaces with less usage
+    4     system job's claim       its allocation is pending          replacements, while the system job does not fit
+    5     reservation              a job has waited for too long      backfill; system jobs; services that ran before
+
+The modules are:
 
     places         what one allocation takes, and how that is charged or lent
     placeholders   the table of placeholders, and which of them an allocation may take

@@ -138,5 +138,6 @@ def _limit_row(name: str, amounts: LimitShare) -> list[str]:
 
 def _format_usage(row: NamespaceSummary) -> str:
     """Format usage against quota, such as ``cpu 2/8, memory 1Gi/-``."""
-    names = dict.fromkeys([*row.quota, *row.used])
-    return ", ".join(f"{name} {row.used.get(name, '0')}/{row.quota.get(name, '-')}" for name in names)
+    names = dict.fromkeys([*row.quota, *row.used, *row.held])
+    held = {name: f" ({amount} more held)" for name, amount in row.held.items()}
+    return ", ".join(f"{n} {row.used.get(n, '0')}/{row.quota.get(n, '-')}{held.get(n, '')}" for n in names)

@@ -115,7 +115,9 @@ def list_nodes(target: Target) -> int:
 
 def _share(node: NodeSummary, resource: str) -> str:
     key = {"cpu": "cpu_millicores", "memory": "memory_bytes"}[resource]
-    return f"{node.allocated[key] / max(1, node.offered[key]):.0%}" + " (over)" * (resource in node.overallocated)
+    offered, held = max(1, node.offered[key]), (node.held or {}).get(key, 0)
+    share = f"{node.allocated[key] / offered:.0%}" + f" +{held / offered:.0%} held" * bool(held)
+    return share + " (over)" * (resource in node.overallocated)
 
 
 def _drain_summary(node: NodeSummary) -> str:

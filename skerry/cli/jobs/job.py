@@ -564,5 +564,6 @@ def rollback_job(target: Target, name: str, version: int | None, request_id: str
 
 def _print_job_result(target: Target, response: JobWriteResponse, **json_fields: str) -> int:
     where = "provisional" if response.provisional else f"index {response.index}"
-    text = f"job {response.job} version {response.version}, {where}: {response.outcome}"
+    outcome = "restart requested" if response.outcome == "restarted" else response.outcome
+    text = f"job {response.job} version {response.version}, {where}: {outcome}"
     return print_result(target, msgspec.to_builtins(response) | json_fields, text)

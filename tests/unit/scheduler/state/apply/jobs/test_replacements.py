@@ -11,7 +11,7 @@ import pytest
 from chaos.simulation.fuzz.oracles.holds import check_placeholders
 from chaos.simulation.fuzz.oracles.placement import may_wait_for_places
 from chaos.simulation.mutations import apply_mutations
-from scheduler.explain.placement import why_not_placed
+from scheduler.explain.placement import explain, why_not_placed
 from scheduler.model import commands
 from scheduler.model.types import Gpus, Taint, TaintEffect
 from scheduler.planner.planner import Planner
@@ -472,3 +472,34 @@ def test_no_service_loses_a_copy_to_random_updates_and_later_jobs(seed: int) -> 
             finish(world)
         assert live(world, "web") >= count, release
         assert not check_placeholders(world.state.store)
+
+
+def test_gang_returns_in_one_plan_while_its_replacements_wait() -> None:
+    fields = {"replicas": 2, "gang": True, "strategy": {"rollingUpdate": {"maxUnavailable": 2}}}
+    world = Cluster(spec(cpu=500, **fields))
+    world.submit(spec(cpu=600, **fields))
+    world.settle()
+    world.register("a1", cpu=1000, incarnation="i2", boot="b2")
+    world.now_ms += HOUR_MS
+    result = world.schedule()
+    assert (len(result.placed), result.refused) == (2, ())
+
+
+@pytest.mark.parametrize("strategy", [{}, RECREATE], ids=["rolling", "recreate"])
+@pytest.mark.parametrize(("cpu", "neighbour"), [(350, 300), (450, 100)], ids=["request-less", "free-more"])
+def test_remedies_cover_all_copies_on_the_node(strategy: dict[str, Any], cpu: int, neighbour: int) -> None:
+    world = Cluster(spec("neighbour", 300), spec(cpu=300, replicas=2, **strategy))
+    world.submit(spec(cpu=450, release=2, replicas=2, **strategy))
+    assert "free 200m more cpu on a1 for the 2 copies there, or request at most 350m" in why(world)
+    world.submit(spec("neighbour", neighbour))
+    world.submit(spec(cpu=cpu, release=2, replicas=2, **strategy))
+    finish(world)
+    assert (live(world, "web"), why(world)) == (2, "")
+
+
+def test_explain_shows_the_nodes_for_the_replacement_that_waits() -> None:
+    world = Cluster(spec("neighbour", 300, priority=-1, **PORT), spec())
+    world.submit(spec(release=2, **PORT))
+    explanation = explain(world.state, WEB, world.now_ms)
+    assert not explanation.scores
+    assert "it preempts lower priorities" in explanation.reason
