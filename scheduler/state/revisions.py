@@ -99,9 +99,11 @@ class AllocationRevisions(Struct, frozen=True):
         """Return the record by which a stored job's replacements are planned while their old copies run."""
         record = self.jobs.revision_record(job, job.revision_start, replaces=True)
         record.pending = PendingAllocations()
-        record.pending.add_ready(ordinal for ordinal in job.rollout.queued if self._is_queued(job, ordinal))
+        ordinals = [ordinal for ordinal in job.rollout.queued if self._is_queued(job, ordinal)]
         # Preempting for only some copies of a `Recreate` would be in vain. A gang is planned all or none.
         together = not job.spec.update.is_rolling and 1 < job.desired <= GANG_MAX and not job.is_pinned
+        if not together or len(ordinals) == len(job.rollout.queued):
+            record.pending.add_ready(ordinals)
         if together != record.spec.gang:
             record.spec = replace(record.spec, gang=together)
         return record

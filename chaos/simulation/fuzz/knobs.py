@@ -69,6 +69,7 @@ HOLD_CAPS: Final = (Knob("scheduler.state.capacity.retention", "OWNERS_MAX", (1,
 LARGE_CLUSTER: Final = (
     # Beyond these limits, planners are lent only some placeholders, and an update reserves places in several steps.
     Knob("scheduler.state.capacity.placeholders", "LENT_MAX", (2,)),
+    Knob("scheduler.state.capacity.replacements", "TOGETHER_MAX", (2,)),
     Knob("scheduler.state.capacity.placeholders", "LENT_FIRST", (1,)),
     Knob("scheduler.state.capacity.replacements", "STEP_MAX", (1, 2), always=True),
     Knob("scheduler.state.capacity.replacements", "FAILED_SEARCHES_MAX", (1,)),

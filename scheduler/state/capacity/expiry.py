@@ -31,7 +31,7 @@ def unused(
         found = (one for one in store.placeholders.of_job(job) if has_failures or _is_old(one, now_ms))
         with store.jobs.guard(job, "checking its placeholders"):
             useless = [one for one in found if _is_useless(store, job, one, excluded, now_ms)]
-        if useless:
+        if useless and not (job.number in store.placeholders.sharing and store.has_stopping_member(job)):
             yield job, useless
 
 
@@ -52,7 +52,9 @@ def _is_useless(
     job, home = store.revisions.record(job, ordinal), store.placeholders.slot_of(job, ordinal)
     if not _is_due(store, job, ordinal, now_ms) or _waits_for_its_node(store, job, ordinal, home):
         return False
-    if is_overdue and (store.uses_plugins(job) or not store.retention.is_sufficient(job, ordinal, home)):
+    is_sufficient = store.retention.is_sufficient
+    waits_for_its_turn = job.spec.ordered and not job.is_pinned and ordinal not in job.pending
+    if is_overdue and (waits_for_its_turn or store.uses_plugins(job) or not is_sufficient(job, ordinal, home)):
         return True
     if slot == NONE:
         return False

@@ -230,9 +230,13 @@ class Placeholders:
             return places.plus(place, self.ledger.of_attempt(row).place)
         return place
 
+    def _shared_with(self, job: JobRecord) -> Mapping[int, Placeholder]:
+        """Return the shared placeholders by slot. A replacement that waits gets none: stopped copies come first."""
+        return {} if job.replaces else self.of(job, SHARED)
+
     def shared(self, job: JobRecord, slot: int | None = None) -> list[Charge]:
         """Return the job's shared placeholder on one node, or its largest on all nodes."""
-        by_slot = self.of(job, SHARED)
+        by_slot = self._shared_with(job)
         found = by_slot.values() if slot is None else filter(None, [by_slot.get(slot)])
         on_nodes = (one for one in found if one.is_charged and one.slot != NONE)
         largest = heapq.nlargest(LENT_MAX, on_nodes, key=lambda one: (sum(one.place.values()), one.slot))
@@ -243,7 +247,7 @@ class Placeholders:
 
         Lending takes time, so a few of the job's shared places come first, then all, then those of lower priorities.
         """
-        if len(self.of(job, SHARED)) > LENT_FIRST:
+        if len(self._shared_with(job)) > LENT_FIRST:
             on_nodes = (one for one in self.of(job, SHARED).values() if one.is_charged and one.slot != NONE)
             large_enough = (one for one in on_nodes if places.fit_count(one.place, job, 1))
             yield list(map(self.charge_of, islice(large_enough, LENT_FIRST))), False
@@ -254,7 +258,7 @@ class Placeholders:
 
     def has_more_shared_than_lent(self, job: JobRecord) -> bool:
         """Return whether a job may have room of its own that a search with `shared` does not show."""
-        by_slot = self.of(job, SHARED)
+        by_slot = self._shared_with(job)
         return len(by_slot) - (NONE in by_slot) > LENT_MAX
 
     def lower(self, job: JobRecord, slot: int | None = None) -> list[Charge]:
@@ -292,7 +296,7 @@ class Placeholders:
         """Return `held`, less the charged quota that these allocations may take. Amounts may be negative."""
         balance = Counter(held)
         if self._namespaces.has_quota(job.namespace):
-            balance.subtract(self.place_of(job, SHARED, NONE))
+            balance.subtract(self.place_of(job, SHARED, NONE) if self._shared_with(job) else NOTHING)
             balance.subtract(self.held_quota(job.namespace, below=job.spec.priority))
             for ordinal in ordinals:
                 balance.subtract(self.own_quota(job, ordinal))

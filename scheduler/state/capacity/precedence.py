@@ -259,12 +259,16 @@ class Precedence:
         current = []
         for job, hold in self._holds.nominated_on(slot):
             with WorkingOn(job.id):
-                if self._placeholders.has_quota(job, (hold.ordinal,)):
+                if self._has_quota(job, hold.ordinal):
                     current.append((job, hold))
         if not current or self.is_clearing(slot):
             return current
         with self._placeholders.ledger.suspended(slot):
             return self._fitting(current, slot, leaving=())
+
+    def _has_quota(self, job: JobRecord, ordinal: int) -> bool:
+        is_together = job.spec.gang and self._namespaces.has_quota(job.namespace)
+        return self._placeholders.has_quota(job, job.pending.ordinals() if is_together else (ordinal,))
 
     def is_clearing(self, slot: int) -> bool:
         """Return whether attempts are stopping on a node, or moving away from it for a nomination."""

@@ -25,6 +25,7 @@ from scheduler.model.containers.task import has_local_volumes
 from scheduler.state.apply.placement.checks import check_node_rules
 from scheduler.state.capacity import places
 from scheduler.state.capacity.holds import NOMINATED
+from scheduler.state.capacity.placeholders import SHARED
 from scheduler.state.capacity.places import NOTHING, Charge, Place
 from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import NONE
@@ -34,6 +35,8 @@ from scheduler.state.views import cluster_view, request_for
 
 STEP_MAX: Final = 128
 """For how many copies one log entry looks for places. Those that inherit all that they need do not count."""
+TOGETHER_MAX: Final = 1024
+"""The same for `Recreate`, which has only one step. A larger one reserves amounts and quota by node instead."""
 FAILED_SEARCHES_MAX: Final = 4
 """After this many searches of all nodes have failed, further copies try only their own nodes."""
 NODES_MAX: Final = 16
@@ -54,7 +57,7 @@ class Found(Struct, frozen=True):
 def reserve(store: StateStore, job: JobRecord, found: Found, stopped: Int64s, now_ms: int) -> None:
     """Reserve the places of the allocations that were just `stopped`, and have their new revision."""
     for charge in found.growth:
-        if charge.ordinal in stopped:
+        if charge.ordinal in stopped or (charge.ordinal == SHARED and len(stopped)):
             store.retention.reserve(job, charge.ordinal, charge.slot, charge.place, now_ms)
 
 
@@ -97,32 +100,47 @@ def _substitutes(store: StateStore, job: JobRecord, search: _Search, ordinals: I
 
 
 def _find_all(store: StateStore, job: JobRecord, search: _Search, chosen: Int64s, rest: Int64s) -> Found:
-    """Find places for all copies of a `Recreate` or none. A large job gets them in steps, once they seem to exist."""
-    is_large = len(rest) > STEP_MAX
-    needs_place = chosen if job.spec.gang else chosen[job.newest[chosen] != NONE]
-    examined = (needs_place if len(needs_place) <= STEP_MAX else rest[:STEP_MAX]).tolist()
-    if (is_large and not _has_room_for_all(store, job, len(needs_place))) or not search.add_at_once(examined):
-        return Found(chosen[:0], examined)
-    return Found(rest[:STEP_MAX] if is_large else chosen, [], search.growth)
+    """Find places for all copies of a `Recreate` or none. The `rest` of them need more than they inherit."""
+    needs_place = chosen if job.spec.gang or job.is_system else chosen[job.newest[chosen] != NONE]
+    examined = (needs_place if len(needs_place) <= STEP_MAX else rest).tolist()
+    by_node = _growth_by_node(store, job) if len(examined) > STEP_MAX else []  # much cheaper than the search
+    is_too_large = len(examined) > TOGETHER_MAX
+    if by_node is None or not search.add_at_once(examined[:STEP_MAX] if is_too_large else examined):
+        return Found(chosen[:0], examined[:STEP_MAX])
+    return Found(chosen, [], by_node if is_too_large else search.growth)
 
 
-def _has_room_for_all(store: StateStore, job: JobRecord, count: int) -> bool:
-    """Return whether the amounts and the quota suffice for the job's `count` old copies, once all have ended."""
+def _growth_by_node(store: StateStore, job: JobRecord) -> list[Charge] | None:
+    """Return the amounts and the quota that all running copies need in addition, or None if too few are free."""
     view, attempts, rows = cluster_view(store, ()), store.attempts, job.newest[job.newest != NONE]
-    rows = rows[attempts.are_live(rows) & (attempts.stop_index.gather(rows) == 0)]
-    left, had = np.subtract(view.capacity, view.used), attempts.vectors(rows, view.resources)
-    np.add.at(left.T, attempts.node.gather(rows), had.T)
-    need = np.array(store.nodes.vector(job.need))
-    room = (left[need > 0] // need[need > 0, None]).min(axis=0, initial=1 if job.ports or job.is_system else count)
-    freed = {name: -len(rows) * amount for name, amount in attempts.usage(rows.item(0)).items()} if len(rows) else {}
-    is_within_quota = not store.namespaces.shortfalls(job.namespace, job.usage, len(rows), held=freed)
-    return is_within_quota and room[view.ready & _suitable(store, job)].clip(0).sum() >= len(rows)
+    rows = rows[attempts.awaited(rows)]
+    count, need = int((attempts.ordinal.gather(rows) < job.replicas).sum()), np.array(store.nodes.vector(job.need))
+    had = np.zeros_like(view.used)
+    np.add.at(had.T, attempts.node.gather(rows), attempts.vectors(rows, view.resources).T)
+    left, most = np.subtract(view.capacity, view.used) + had, 1 if job.ports or job.is_system else count
+    room = (
+        (left[need > 0] // need[need > 0, None]).min(axis=0, initial=most).clip(0) * view.ready * _suitable(store, job)
+    )
+    freed = places.times(attempts.usage(rows.item(0)), len(rows)) if len(rows) else NOTHING
+    balance = {name: -amount for name, amount in freed.items()}
+    if room.sum() < count or store.namespaces.shortfalls(job.namespace, job.usage, count, held=balance):
+        return None
+    staying = np.minimum(room, np.bincount(attempts.node.gather(rows), minlength=len(room)))
+    spare = room - staying
+    moving = (count - staying.sum() - spare.cumsum() + spare).clip(0, spare)
+    lacking = (need[:, None] * (staying + moving) - had).T.tolist()
+    growth = [
+        Charge(job, SHARED, slot, dict(zip(view.resources, one, strict=True))) for slot, one in enumerate(lacking)
+    ]
+    if store.namespaces.has_quota(job.namespace):
+        growth.append(Charge(job, SHARED, NONE, places.minus(places.times(job.usage, count), freed)))
+    return [replace(one, place=place) for one in growth if (place := places.minus(one.place, NOTHING))]
 
 
 def _need_nothing(store: StateStore, job: JobRecord, ordinals: Int64s) -> Mask:
     """Return which allocations have never been placed, or certainly inherit all that they need."""
     attempts, rows = store.attempts, job.newest[ordinals]
-    needs_nothing: Mask = (rows == NONE) & (job.spec.update.is_rolling or not job.spec.gang)
+    needs_nothing: Mask = (rows == NONE) & (job.spec.update.is_rolling or not (job.spec.gang or job.is_system))
     is_over_quota = store.namespaces.shortfalls(job.namespace, job.usage, 0)
     if is_over_quota or store.jobs.depends_on_workloads(job) or has_local_volumes(job.spec.workload.task):
         return needs_nothing
@@ -182,11 +200,13 @@ class _Search:
         self._now_ms = now_ms
         self._failures = 0
         self._last_found = NONE
+        self._may_use_shared = not store.retention.is_shared_spoken_for(job)
 
     @contextmanager
     def begin(self) -> Iterator[None]:
-        """Charge the growth so far, and count the job's shared placeholders as free, inside the context."""
-        with self._store.placeholders.lent(self._job, (), self._store.placeholders.shared(self._job)):
+        """Charge the growth so far, and count the job's spare shared placeholders as free, inside the context."""
+        placeholders = self._store.placeholders
+        with placeholders.lent(self._job, (), placeholders.shared(self._job.stored) if self._may_use_shared else ()):
             for charge in self.growth:
                 self._ledger.assume(charge)
             yield
@@ -222,6 +242,7 @@ class _Search:
     def _add_quota(self, found: list[Charge], had: dict[int, list[Charge]], spare: Place) -> bool:
         """Return whether the quota allows the places that were found. If so, add it to them and to what was had."""
         job, placeholders = self._job, self._store.placeholders
+        spare = places.plus(spare, placeholders.place_of(job, SHARED, NONE) if self._may_use_shared else NOTHING)
         balance = placeholders.quota_balance(job, had, {name: -amount for name, amount in spare.items()})
         if self._store.namespaces.shortfalls(job.namespace, job.usage, max(1, len(found)), held=balance):
             return False
@@ -245,7 +266,9 @@ class _Search:
         Otherwise it waits like a running one. It may be down for a moment only.
         """
         store, job, row = self._store, self._job, self._job.newest_row(ordinal)
-        if row == NONE or (is_running(store, np.array([row]))[0] and not store.attempts.lost_index[row]):
+        if row == NONE:
+            return job.is_system  # one full node must not hold up the others
+        if is_running(store, np.array([row]))[0] and not store.attempts.lost_index[row]:
             return False
         with store.placeholders.lent(job, (ordinal,)):
             if store.attempts.lost_index[row] and store.attempts.node[row] in nodes_with_room(store, job, ordinal):

@@ -135,16 +135,29 @@ class Retention:
         return attempts.version[row] < successor.revision_start and self.suits(successor, attempts.node[row])
 
     def reserve(self, job: JobRecord, ordinal: int, slot: int, growth: Place, now_ms: int) -> None:
-        """Add to an allocation's placeholder on a node or the quota. It is taken from the shared one first."""
-        count, before = _concurrency(job.spec), self._placeholders.slot_of(job, ordinal)
-        if NONE not in (slot, before) and (before != slot or not self._placeholders.place_of(job, ordinal, slot)):
+        """Add to a placeholder on a node or the quota. What is not free is taken from the shared one."""
+        placeholders = self._placeholders
+        before = NONE if ordinal == SHARED else placeholders.slot_of(job, ordinal)
+        if NONE not in (slot, before) and (before != slot or not placeholders.place_of(job, ordinal, slot)):
             left = self._pop(job, ordinal, before)
             if left.is_charged:
                 self._add(replace(left, ordinal=SHARED))
-        if slot in self._placeholders.of(job, SHARED):
+        if slot in placeholders.of(job, SHARED):
+            lacking = places.minus(growth, placeholders.ledger.free_part(job, slot, growth))
             shared = self._pop(job, SHARED, slot)
-            self._put(replace(shared, place=dict(places.minus(shared.place, growth))))
-        self._add(self._new(job, ordinal, slot, growth, count, now_ms), shares_rest=True)
+            self._put(replace(shared, place=dict(places.minus(shared.place, lacking))))
+        self._add(self._new(job, ordinal, slot, growth, _concurrency(job.spec), now_ms), shares_rest=True)
+
+    def is_shared_spoken_for(self, job: JobRecord) -> bool:
+        """Return whether a replica that has its new revision but no place yet counts on shared placeholders."""
+        if not self._placeholders.of(job, SHARED):
+            return False
+        ordinals = job.ordinals[: job.desired]
+        ordinals = ordinals[
+            (job.newest[ordinals] != NONE) & (self._revisions.of_many(job, ordinals) == job.revision_start)
+        ]
+        waiting = ordinals[self._attempts.version.gather(job.newest[ordinals]) < job.revision_start].tolist()
+        return not all(self.is_sufficient(job, one, self._placeholders.slot_of(job, one)) for one in waiting)
 
     # When an attempt is placed
 
@@ -241,8 +254,7 @@ class Retention:
     def _own_part(self, job: JobRecord, added: Placeholder, place: Place) -> Place:
         ordinal, slot = added.ordinal, added.slot
         is_reserved_elsewhere = slot != NONE and self._placeholders.slot_of(job, ordinal) != NONE
-        is_large = job.wanted > OWNERS_MAX and not (job.is_pinned or job.spec.gang)
-        if is_large or is_reserved_elsewhere or not self._has_successor(job, added):
+        if self._only_shares(job, ordinal) or is_reserved_elsewhere or not self._has_successor(job, added):
             return NOTHING
         successor = self._revisions.record(job, ordinal)
         own = places.common(place, successor.usage) if slot == NONE else places.useful_part(place, successor, ordinal)
@@ -250,6 +262,13 @@ class Retention:
         # Siblings that have outgrown their places would each wait for the other's. One that grows has yet to inherit.
         row = job.newest_row(ordinal)
         return own if suffices or job.is_pinned or (row != NONE and self._attempts.is_live(row)) else NOTHING
+
+    def _only_shares(self, job: JobRecord, ordinal: int) -> bool:
+        """Return whether an allocation gets no placeholder of its own. Shared ones are cut to the current revision."""
+        if job.is_pinned or job.spec.gang or self._revisions.of(job, ordinal) != job.revision_start:
+            return False
+        # An update has counted a surplus copy as gone, even if it returns as a surge.
+        return job.wanted > OWNERS_MAX or (not job.is_replica(ordinal) and self._jobs.depends_on_workloads(job))
 
     def _has_successor(self, job: JobRecord, placeholder: Placeholder) -> bool:
         """Return whether a placeholder's allocation is about to need it."""
@@ -260,8 +279,14 @@ class Retention:
             return job.is_pinned or job.delay.until_ms <= placeholder.since_ms  # a delay may last for hours
         if row != NONE and self._attempts.is_live(row) and not self._attempts.is_abandoned(row):
             return self._attempts.stop_index[row] > 0 and job.wants(ordinal)
-        # One that waits for an earlier allocation of an ordered service must not keep that from the only place.
-        return (job.is_pinned or job.progress.recreating) and expects_attempt(job, self._attempts, ordinal)
+        may_wait = job.is_pinned or job.progress.recreating or self._may_wait_for_its_turn(job)
+        return may_wait and expects_attempt(job, self._attempts, ordinal)
+
+    def _may_wait_for_its_turn(self, job: JobRecord) -> bool:
+        """Return whether later allocations of an ordered job need places of their own, and keep no earlier one out."""
+        if not (job.spec.ordered and self._jobs.depends_on_workloads(job)):
+            return False
+        return all(self.is_sufficient(job, one, self._placeholders.slot_of(job, one)) for one in job.pending.ordinals())
 
     def _put(self, placeholder: Placeholder) -> None:
         """Store a placeholder, and charge it if it may be. If it may not, or that is not certain, `settle` decides."""
@@ -351,11 +376,13 @@ class Retention:
         shared, attempts = self._placeholders.of(job, SHARED).values(), self._attempts
         if job.is_system or all(job.delay.until_ms > one.since_ms for one in shared):
             return False  # a system job goes first on its nodes anyway
+        owners = self._placeholders.owners(job)  # one that is reserved elsewhere cannot use the place that it has
         count = cache(lambda: min(one.count for one in shared))
-        for ordinal in chain(job.pending.ready(), job.pending.in_backoff(), self._to_be_placed(job)):
+        for ordinal in chain(job.pending.ready(), job.pending.in_backoff(), self._to_be_placed(job), owners):
             row, slot = job.newest_row(ordinal), self._placeholders.slot_of(job, ordinal)
             is_entitled = ordinal < job.replicas and (row != NONE or ordinal >= count())
-            is_to_come = (row != NONE and attempts.is_live(row)) or expects_attempt(job, attempts, ordinal)
+            successor = self._revisions.record(job, ordinal)
+            is_to_come = (row != NONE and attempts.is_live(row)) or expects_attempt(successor, attempts, ordinal)
             if is_entitled and is_to_come and not self.is_sufficient(job, ordinal, slot):
                 return True
         return False

@@ -186,6 +186,8 @@ class VolumeTable:
             if volume not in self.named and (nodes := self.unknown_on(volume)):
                 remedy = "keep its data with `skerry volume adopt`, or delete it with `skerry volume rm`"
                 return VolumeRule(conflict=f"{nodes[0]} has an unknown volume {volume}: {remedy}")
+            if volume not in self.named and (writers := sorted(+self._held.get(volume, Counter()))):
+                return VolumeRule(conflict=f"{writers[0]} will create volume {volume}")
         if not rows:
             return VolumeRule()
         first, conflict = rows[0], ""

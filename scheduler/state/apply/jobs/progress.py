@@ -23,7 +23,6 @@ from scheduler.model.batch import Outcome, SuccessRule
 from scheduler.model.commands import RollOut, RolloutTarget
 from scheduler.model.types import AllocationState, RestartPolicy
 from scheduler.state.blame import WorkingOn
-from scheduler.state.capacity import replacements
 from scheduler.state.pages import Int64s
 from scheduler.state.results import Change
 from scheduler.state.store import StateStore
@@ -119,9 +118,8 @@ def _is_recreating(store: StateStore, job: JobRecord) -> bool:
         return False
     attempts = store.attempts
     rows = attempts.chains(job.newest)
-    # The old copies go on until the new ones have places. A large job is then stopped in several steps.
-    has_begun = job.desired > replacements.STEP_MAX and (job.revisions == job.revision_start).any()
-    if job.rollout.is_active and not has_begun:
+    # The old copies go on until the new ones have places.
+    if job.rollout.is_active:
         rows = rows[(attempts.stop_index.gather(rows) > 0) | attempts.unreported(rows)]
     return bool((attempts.awaited(rows) & (attempts.version.gather(rows) < job.revision_start)).any())
 

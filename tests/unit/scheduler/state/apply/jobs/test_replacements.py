@@ -16,7 +16,7 @@ from scheduler.model import commands
 from scheduler.model.types import Gpus, Taint, TaintEffect
 from scheduler.planner.planner import Planner
 from scheduler.state import views
-from scheduler.state.capacity import replacements
+from scheduler.state.capacity import replacements, retention
 from tests.support.budget import seeds
 from tests.support.scheduler.controlled_world import Cluster
 from tests.support.scheduler.inherited_places import (
@@ -32,7 +32,7 @@ from tests.support.scheduler.inherited_places import (
     stopping,
     two_nodes,
 )
-from tests.support.scheduler.scheduler_world import BAD
+from tests.support.scheduler.scheduler_world import BAD, STOPPED
 from tests.support.scheduler.snapshots import restored
 
 WEB = "default/web"
@@ -427,7 +427,9 @@ def test_copy_that_crashes_while_its_replacement_is_nominated_returns_at_once() 
 
 @pytest.mark.parametrize("kind", ["rolling", "recreate"])
 @pytest.mark.parametrize(("cpu", "updated"), [(120, True), (130, False)])
-def test_large_update_reserves_in_steps(kind: str, cpu: int, updated: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_update_reserves_in_steps_or_all_at_once(
+    kind: str, cpu: int, updated: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(replacements, "STEP_MAX", 3)
     fields = (
         KINDS[kind]
@@ -436,7 +438,7 @@ def test_large_update_reserves_in_steps(kind: str, cpu: int, updated: bool, monk
     )
     world = Cluster(spec(cpu=100, **fields))
     world.submit(spec(cpu=cpu, release=2, **fields))
-    assert len(stopping(world)) == (3 if updated or kind == "rolling" else 0)
+    assert len(stopping(world)) == (3 if kind == "rolling" else 8 * updated)
     for _ in range(6):
         stop_all(world)
         world.settle(20_000)
@@ -503,3 +505,118 @@ def test_explain_shows_the_nodes_for_the_replacement_that_waits() -> None:
     explanation = explain(world.state, WEB, world.now_ms)
     assert not explanation.scores
     assert "it preempts lower priorities" in explanation.reason
+
+
+# An update and a second event
+
+
+def on(node: str) -> dict[str, Any]:
+    return {"nodeSelector": {"skerry/node": node}}
+
+
+@pytest.mark.parametrize("together_max", [4, 1024], ids=["by-node", "by-copy"])
+@pytest.mark.parametrize("scarce", ["capacity", "quota"])
+def test_large_recreate_reserves_for_all_its_copies(
+    together_max: int, scarce: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(replacements, "STEP_MAX", 2)
+    monkeypatch.setattr(replacements, "TOGETHER_MAX", together_max)
+    limits = {"cpu": 8000, "quota": 2000} if scarce == "quota" else {}
+    world = two_nodes(spec(cpu=100, replicas=8, **RECREATE), **limits)
+    world.submit(spec(cpu=250, replicas=8, **RECREATE))
+    world.submit(spec("later", 100))
+    assert (world.settle(), len(stopping(world))) == ([], 8)
+    stop_all(world)
+    assert len(world.settle()) == live(world, "web") == 8
+
+
+def test_large_recreate_waits_for_devices(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(replacements, "STEP_MAX", 2)
+    world = Cluster(spec(cpu=100, replicas=4, **RECREATE), gpus=Gpus(3, "t4"))
+    world.submit(spec(replicas=4, resources={"requests": {"cpu": "100m", "gpu": 1}}, **RECREATE))
+    assert (finish(world), live(world, "web")) == ([], 4)
+
+
+@pytest.mark.parametrize("scarce", ["capacity", "quota"])
+def test_shared_growth_is_counted_once_however_slowly_the_copies_stop(
+    scarce: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(retention, "OWNERS_MAX", 4)
+    fields = {"replicas": 8, "strategy": {"rollingUpdate": {"maxUnavailable": 6}}}
+    world = Cluster(spec(cpu=100, **fields), spec("neighbour", 1000), cpu=2000 if scarce == "capacity" else 4000)
+    set_quota(world, 2000 if scarce == "quota" else 4000)
+    world.submit(spec(cpu=200, **fields))
+    for _ in range(3):
+        world.settle(HOUR_MS)
+    assert len(stopping(world)) == 2
+    finish(world)
+    assert live(world, "web") == 8
+
+
+@pytest.mark.parametrize("strategy", [{}, RECREATE], ids=["rolling", "recreate"])
+def test_replacement_gets_the_place_of_a_surplus_copy_that_exits_first(strategy: dict[str, Any]) -> None:
+    world = two_nodes(spec(replicas=2, **strategy))
+    node = str(world.formatted("default/web.1").node)
+    world.submit(spec("later", **on(node)))
+    world.submit(spec(**on(node), **strategy))
+    world.ends("default/web.1", STOPPED)
+    assert world.settle() + finish(world) == ["web.0"]
+
+
+def test_ordered_recreate_keeps_the_anti_affinity_of_copies_that_wait_for_their_turn() -> None:
+    apart = affinity("podAntiAffinity", "web")
+    world = two_nodes(spec(cpu=100, **ORDERED, **RECREATE, **apart), spec("later", 10, **apart))
+    world.submit(spec(cpu=100, release=2, **ORDERED, **RECREATE, **apart))
+    assert finish(world) == ["web.0", "web.1"]
+
+
+def test_volume_that_an_update_will_create_is_reserved() -> None:
+    world = Cluster(spec())
+    world.submit(spec(**VOLUME))
+    world.submit(spec("later", 10, **VOLUME))
+    assert world.settle() + finish(world) == ["web.0"]
+
+
+def test_recreated_system_job_reserves_the_node_that_it_moves_to() -> None:
+    world = two_nodes(spec(kind="system", **on("a1"), **RECREATE))
+    world.submit(spec(kind="system", **on("a2"), **RECREATE))
+    world.submit(spec("later", 900, **on("a2")))
+    world.settle()
+    finish(world)
+    assert (live(world, "web"), live(world, "later")) == (1, 0)
+
+
+def test_recreate_that_cannot_fit_is_not_nominated_in_part_after_a_crash() -> None:
+    world = Cluster(spec(cpu=400, replicas=2, **RECREATE), gpus=Gpus(3, "t4"))
+    world.submit(spec(replicas=2, resources={"requests": {"cpu": "100m", "gpu": 2}}, **RECREATE))
+    world.ends("default/web.0", BAD)
+    world.submit(spec("later", replicas=3, resources={"requests": {"cpu": "10m", "gpu": 1}}))
+    finish(world)
+    assert (live(world, "web"), live(world, "later")) == (2, 3)
+
+
+def test_surge_copy_does_not_repel_the_replica_of_its_own_job() -> None:
+    surging = {"strategy": {"rollingUpdate": {"maxSurge": 1, "maxUnavailable": 1}}}
+    world = Cluster(cpu=2000)
+    world.register("a2", cpu=3000)
+    world.submit(spec(cpu=1000, replicas=3, **surging))
+    finish(world)
+    world.submit(spec(cpu=1000, replicas=2, **surging, **affinity("podAntiAffinity", "web")))
+    stop_all(world)
+    assert world.settle()
+
+
+def test_gang_that_has_lost_its_quota_does_not_keep_its_nominations() -> None:
+    world = Cluster(spec("low", 500, replicas=2, priority=-1), spec(cpu=500, priority=1, gang=True, replicas=2))
+    set_quota(world, 600)
+    stop_all(world)
+    world.settle(HOUR_MS)
+    assert live(world, "low") == 1
+
+
+def test_old_copy_of_a_large_job_keeps_what_its_own_revision_needs(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(retention, "OWNERS_MAX", 1)
+    world = Cluster(spec(cpu=500, replicas=2), spec("later", 400))
+    world.submit(spec(cpu=100, replicas=2, nodeSelector={"disk": "ssd"}))
+    world.ends("default/web.0", BAD)
+    assert world.settle() + finish(world) == ["web.0"]
