@@ -46,8 +46,8 @@ async def test_namespace_quota_is_set_shown_and_removed(tmp_path: Path, capsys: 
         refused = await skerry("run", str(tmp_path / "job.toml"), "--no-wait", code=1)
         assert "needs 1500m cpu at once, the quota of namespace team is 1 [over-quota]" in refused
         team = {"namespace": "team", "weight": 3, "minimum_isolation": "container", "quota": {"cpu": "1"}}
-        assert await listed() == [team | {"used": {}, "share_percent": 0.0, "limits": ANY}]
-        assert "cpu       0     1" in await skerry("namespace", "show", "team")
+        assert await listed() == [team | {"used": {}, "held": {}, "share_percent": 0.0, "limits": ANY}]
+        assert "cpu       0     -     1" in await skerry("namespace", "show", "team")
         assert "wine" in await skerry("namespace", "set", "team", "wine=3", code=1)
         assert "nothing to set" in await skerry("namespace", "set", "team", code=2)
         await skerry("namespace", "rm", "team")
