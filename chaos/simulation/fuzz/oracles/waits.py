@@ -6,6 +6,7 @@ They count CPU and the quota of allocations, which are what simulated jobs compe
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import Final
 
 from chaos.simulation.fuzz.oracles.timeline import CPU, Attempt, Cause, ClusterModel, File, Job, changed_fields
@@ -22,6 +23,7 @@ START_S: Final = 3.0
 
 _KEEPS_NODE: Final = frozenset({"env", "command", "replicas", "priority", "resources", "strategy"})
 """An update of these fields does not change which nodes suit a job."""
+_SELECTS_NODES: Final = frozenset({"nodeSelector", "affinity", "pool"})
 _NOT_MODELLED: Final = frozenset({"affinity", "topologySpreadConstraints", "parallelism", "schedule", "containers"})
 """With these fields, a replacement may have other reasons not to return to its node."""
 
@@ -90,6 +92,10 @@ class Places:
                 self._lost.discard(event.text("node"))
             if event.text("do") != "register":  # a reboot is a restart like any other
                 self._forfeit(lambda attempt: attempt.node == event.text("node"))
+        elif event.k == "job" and "recreates" in event.mapping("rules"):
+            # A copy whose node has no room for its replacement gets a place elsewhere, and then waits for its siblings.
+            job, free = self._model.jobs.get(event.text("job")), partial(_free_millicores, self._model)
+            self._forfeit(lambda old: old.job is job and old.release is None and _growth(old) > free(old.node))
         elif event.k == "keep" and (kept := self._model.attempt_of(event)):
             kept.is_charged = True
         elif event.k in ("place", "preempt") and event.text("job") in self._model.jobs:
@@ -121,10 +127,11 @@ class Places:
         model, node, millicores = self._model, bind.text("node"), bind.mapping("requests").get(CPU, 0)
         if job.was_available:  # a merge adopts attempts that run already
             return
+        held_quota = sum(place.job.namespace == job.namespace and _is_held(place) for place in self.vacated.values())
         for place in self.vacated.values():
             # What a higher priority has taken is gone. Capacity that is freed later is not the inherited place.
             took_cpu = place.node == node and _free_millicores(model, node) - millicores < place.millicores
-            took_quota = place.job.namespace == job.namespace and _free_quota(model, job.namespace) <= 1
+            took_quota = place.job.namespace == job.namespace and _free_quota(model, job.namespace) <= held_quota
             took_other = place.node == node and bool(_exclusive_resources(place.bind) & _exclusive_resources(bind))
             if place.job.priority < job.priority and (took_cpu or took_quota or took_other):
                 self._forfeited.add(place)
@@ -233,7 +240,8 @@ def _is_replaced_at_once(attempt: Attempt) -> bool:
     waits = (
         job.is_gang or "podManagementPolicy" in job.file or (strategy.get("type") == "Recreate" and len(job.live) > 1)
     )
-    is_updated = attempt.causes == {Cause.UPDATED} and job.wants(attempt.allocation)
+    may_lose_its_node = job.is_system and not changed_fields(attempt.file, job.file).isdisjoint(_SELECTS_NODES)
+    is_updated = attempt.causes == {Cause.UPDATED} and job.wants(attempt.allocation) and not may_lose_its_node
     return is_service and is_updated and not waits and strategy.get("type") != "OnDelete"
 
 
@@ -321,7 +329,7 @@ class IdleCapacity:
         claims = [
             (place.job, place.node, max(place.millicores, _millicores(place.job.file)))
             for place in self._places.vacated.values()
-            if (Cause.UNWANTED not in place.causes or _passes_to_its_job(place)) and not _is_complete(place)
+            if _is_held(place)
         ]
         claims += [(holder, node, _millicores(holder.file)) for holder, node in self._places.nominations.values()]
         for holder, node, millicores in claims:
@@ -358,11 +366,17 @@ class IdleCapacity:
         return True
 
 
+def _is_held(place: Attempt) -> bool:
+    """Return whether the capacity and quota of an ended attempt may still be charged to its job."""
+    return (Cause.UNWANTED not in place.causes or _passes_to_its_job(place)) and not _is_complete(place)
+
+
 def _passes_to_its_job(place: Attempt) -> bool:
-    """Return whether an update to fewer and larger allocations still needs the place of a surplus one."""
+    """Return whether an update to larger allocations still needs the place of a surplus one."""
     job = place.job
     updated = sum(_growth(attempt) == 0 for attempt in job.live)
-    return _growth(place) > 0 and updated < job.submission.number("replicas")
+    grows = any(_growth(attempt) > 0 for attempt in (place, *job.live))
+    return grows and updated < job.submission.number("replicas")
 
 
 def _is_complete(attempt: Attempt) -> bool:
