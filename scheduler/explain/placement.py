@@ -57,6 +57,7 @@ from scheduler.planner import gang
 from scheduler.state import views
 from scheduler.state.apply.jobs.dependencies import describe_awaited
 from scheduler.state.apply.jobs.deployment import without_places
+from scheduler.state.capacity.replacements import is_too_large
 from scheduler.state.cluster_state import ClusterState
 from scheduler.state.tables.allocations import NONE
 from scheduler.state.tables.jobs import JobRecord
@@ -282,6 +283,10 @@ def describe_waiting_replacements(state: ClusterState, job: JobRecord, now_ms: i
         # If the copies stop together, one may wait only because of another.
         rows = (row for row in map(job.newest_row, ordinals[:NODES_SHOWN]) if row != NONE)
         remedies = next(filter(None, (_remedies_in_place(state, job, row) for row in rows)), "")
+        if not remedies and is_too_large(job):
+            remedies = (
+                "a Recreate this large can reserve only larger requests; use RollingUpdate, or stop the job first"
+            )
     may_preempt = job.spec.preemption != "Never" and state.store.nodes.by_priority.any_below(job.spec.priority)
     return (
         f"the rollout does not stop {names}{more} until there is a place for the replacement: "

@@ -36,7 +36,7 @@ from scheduler.state.views import cluster_view, request_for
 STEP_MAX: Final = 128
 """For how many copies one log entry looks for places. Those that inherit all that they need do not count."""
 TOGETHER_MAX: Final = 1024
-"""The same for `Recreate`, which has only one step. A larger one reserves amounts and quota by node instead."""
+"""The same for `Recreate`, which has only one step. A larger one is reserved by node, and `_changes_only_amounts`."""
 FAILED_SEARCHES_MAX: Final = 4
 """After this many searches of all nodes have failed, further copies try only their own nodes."""
 NODES_MAX: Final = 16
@@ -103,11 +103,29 @@ def _find_all(store: StateStore, job: JobRecord, search: _Search, chosen: Int64s
     """Find places for all copies of a `Recreate` or none. The `rest` of them need more than they inherit."""
     needs_place = chosen if job.spec.gang or job.is_system else chosen[job.newest[chosen] != NONE]
     examined = (needs_place if len(needs_place) <= STEP_MAX else rest).tolist()
-    by_node = _growth_by_node(store, job) if len(examined) > STEP_MAX else []  # much cheaper than the search
-    is_too_large = len(examined) > TOGETHER_MAX
-    if by_node is None or not search.add_at_once(examined[:STEP_MAX] if is_too_large else examined):
-        return Found(chosen[:0], examined[:STEP_MAX])
-    return Found(chosen, [], by_node if is_too_large else search.growth)
+    if len(examined) > TOGETHER_MAX:
+        growth = _growth_by_node(store, job) if _changes_only_amounts(store, job) else None
+    else:
+        growth = search.growth if search.add_at_once(examined) else None
+    return Found(chosen[:0], examined[:STEP_MAX]) if growth is None else Found(chosen, [], growth)
+
+
+def is_too_large(job: JobRecord) -> bool:
+    """Return whether a job has too many copies that stop together for a search of their places."""
+    return not job.spec.update.is_rolling and job.desired > TOGETHER_MAX
+
+
+def _changes_only_amounts(store: StateStore, job: JobRecord) -> bool:
+    """Return whether a job's live copies have the devices, ports, volumes and rules of its current revision."""
+
+    def other_needs(record: JobRecord) -> tuple[object, ...]:
+        spec = record.spec
+        devices, rules = (spec.gpu_thousandths, record.exclusive_cpus), (spec.rules.pod_affinity, spec.rules.spread)
+        return devices, rules, record.ports, record.dynamic_ports, claims_of(spec.workload, 0)
+
+    rows = job.newest[job.newest != NONE]
+    revisions = np.unique(store.revisions.of_attempts(job, rows[store.attempts.awaited(rows)])).tolist()
+    return all(other_needs(store.jobs.revision_record(job, one)) == other_needs(job) for one in revisions)
 
 
 def _growth_by_node(store: StateStore, job: JobRecord) -> list[Charge] | None:
@@ -115,17 +133,18 @@ def _growth_by_node(store: StateStore, job: JobRecord) -> list[Charge] | None:
     view, attempts, rows = cluster_view(store, ()), store.attempts, job.newest[job.newest != NONE]
     rows = rows[attempts.awaited(rows)]
     count, need = int((attempts.ordinal.gather(rows) < job.replicas).sum()), np.array(store.nodes.vector(job.need))
-    had = np.zeros_like(view.used)
-    np.add.at(had.T, attempts.node.gather(rows), attempts.vectors(rows, view.resources).T)
-    left, most = np.subtract(view.capacity, view.used) + had, 1 if job.ports or job.is_system else count
-    room = (
-        (left[need > 0] // need[need > 0, None]).min(axis=0, initial=most).clip(0) * view.ready * _suitable(store, job)
-    )
+    had, slots = np.zeros_like(view.used), attempts.node.gather(rows)
+    np.add.at(had.T, slots, attempts.vectors(rows, view.resources).T)
+    left, copies = np.subtract(view.capacity, view.used) + had, np.bincount(slots, minlength=len(view))
+    room = (left[need > 0] // need[need > 0, None]).min(axis=0, initial=count).clip(0)
+    room *= view.ready & _suitable(store, job)
+    if job.ports or job.is_system or not job.is_plain or store.jobs.depends_on_workloads(job):
+        room = np.minimum(room, copies)  # amounts do not tell whether another node would do
     freed = places.times(attempts.usage(rows.item(0)), len(rows)) if len(rows) else NOTHING
     balance = {name: -amount for name, amount in freed.items()}
     if room.sum() < count or store.namespaces.shortfalls(job.namespace, job.usage, count, held=balance):
         return None
-    staying = np.minimum(room, np.bincount(attempts.node.gather(rows), minlength=len(room)))
+    staying = np.minimum(room, copies)
     spare = room - staying
     moving = (count - staying.sum() - spare.cumsum() + spare).clip(0, spare)
     lacking = (need[:, None] * (staying + moving) - had).T.tolist()

@@ -24,6 +24,7 @@ from msgspec.structs import replace
 
 from scheduler.engine.rules.selectors import required_node_affinity
 from scheduler.engine.rules.taints import untolerated
+from scheduler.engine.rules.topology_spread import hard
 from scheduler.model.resources import RESOURCES, amounts_of, capacity_fields
 from scheduler.model.types import ALL_POOLS, NodeState, ResolvedJob
 from scheduler.state.blame import WorkingOn
@@ -368,24 +369,30 @@ class Retention:
             self._released[job.id] = None
         for placeholder in sorted(outdated, key=_rank):
             self._add(placeholder, shares_rest=placeholder.is_charged)
-        if placeholders.of(job, SHARED) and not self.lacks_place(job):
+        if placeholders.of(job, SHARED) and not self._needs_shared(job):
             self.release(job, SHARED)
 
-    def lacks_place(self, job: JobRecord) -> bool:
+    def _needs_shared(self, job: JobRecord) -> bool:
         """Return whether an allocation that the job had or that an update added will need more than its own place."""
-        shared, attempts = self._placeholders.of(job, SHARED).values(), self._attempts
+        shared = self._placeholders.of(job, SHARED).values()
         if job.is_system or all(job.delay.until_ms > one.since_ms for one in shared):
             return False  # a system job goes first on its nodes anyway
+        # After a scale-down, the places that are left may break the spread rule.
+        may_stay = not hard(job.spec.rules.spread)
         owners = self._placeholders.owners(job)  # one that is reserved elsewhere cannot use the place that it has
+        ordinals = chain(job.pending.ready(), job.pending.in_backoff(), self._to_be_placed(job, may_stay), owners)
         count = cache(lambda: min(one.count for one in shared))
-        for ordinal in chain(job.pending.ready(), job.pending.in_backoff(), self._to_be_placed(job), owners):
-            row, slot = job.newest_row(ordinal), self._placeholders.slot_of(job, ordinal)
-            is_entitled = ordinal < job.replicas and (row != NONE or ordinal >= count())
-            successor = self._revisions.record(job, ordinal)
-            is_to_come = (row != NONE and attempts.is_live(row)) or expects_attempt(successor, attempts, ordinal)
-            if is_entitled and is_to_come and not self.is_sufficient(job, ordinal, slot):
-                return True
-        return False
+        return any(
+            not (may_stay and self.is_sufficient(job, ordinal, self._placeholders.slot_of(job, ordinal)))
+            for ordinal in ordinals
+            if self._is_coming(job, ordinal) and (job.newest_row(ordinal) != NONE or ordinal >= count())
+        )
+
+    def _is_coming(self, job: JobRecord, ordinal: int) -> bool:
+        """Return whether a replica has a live attempt to replace, or expects a new one."""
+        row, successor = job.newest_row(ordinal), self._revisions.record(job, ordinal)
+        is_live = row != NONE and self._attempts.is_live(row)
+        return ordinal < job.replicas and (is_live or expects_attempt(successor, self._attempts, ordinal))
 
     def is_sufficient(self, job: JobRecord, ordinal: int, slot: int) -> bool:
         """Return whether an allocation's own placeholder on a node is all that it needs beyond a live attempt there."""
@@ -397,7 +404,7 @@ class Retention:
             place = places.plus(place, self._placeholders.ledger.of_attempt(row).place)
         return places.fit_count(place, self._revisions.record(job, ordinal), 1) > 0
 
-    def _to_be_placed(self, job: JobRecord) -> Iterator[int]:
+    def _to_be_placed(self, job: JobRecord, may_stay: bool) -> Iterator[int]:
         """Yield the allocations that wait for their turn, or whose live attempts leave a successor no place."""
         attempts, is_batch = self._attempts, job.spec.workload.kind == "batch"
         ordinals = job.ordinals[: job.admitted if is_batch else job.desired]
@@ -412,7 +419,7 @@ class Retention:
         is_replaced = is_outdated | (attempts.stop_index.gather(rows) > 0) | np.isin(slots, list(self._nodes.draining))
         ordinals, rows, slots = ordinals[is_replaced], rows[is_replaced], slots[is_replaced]
         is_open = self._nodes.table.columns["ready"].gather(slots) > 0
-        yield from ordinals[~(is_open & self._placeholders.ledger.suffice(rows, job))].tolist()
+        yield from ordinals[~(may_stay & is_open & self._placeholders.ledger.suffice(rows, job))].tolist()
 
     def _refit(self, slot: int) -> None:
         """Charge a node's placeholders afresh, highest priority first, and end those that no longer fit."""

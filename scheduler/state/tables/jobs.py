@@ -11,9 +11,9 @@ import numpy as np
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from scheduler.engine.constraints import depends_on_workloads
+from scheduler.engine.constraints import depends_on_workloads, namespace_labels
 from scheduler.engine.rules.domain_counts import NodeCounts, WorkloadGroup, WorkloadIndex
-from scheduler.engine.rules.pod_affinity import IncomingWorkload
+from scheduler.engine.rules.pod_affinity import IncomingWorkload, term_matches
 from scheduler.engine.rules.resources import Amounts, format_port, port_key
 from scheduler.engine.usage import allocation_usage
 from scheduler.errors import JobError
@@ -26,6 +26,7 @@ from scheduler.model.types import (
     JOB_LABEL,
     NO_CRON,
     Capacity,
+    PodAffinityRules,
     ResolvedJob,
     RestartPolicy,
     allocation_id,
@@ -788,8 +789,7 @@ class JobTable:
         earlier_labels = tuple(_labels_of(spec) for spec in outgoing if spec.rules.labels != record.spec.rules.labels)
         group = record.group
         if outgoing and record.rollout.is_active and not (record.revisions == record.revision_start).any():
-            # An update that waits must not repel the neighbours of its old copies, which may have to restart.
-            group = replace(group, rules=outgoing[-1].rules.pod_affinity)
+            group = _waiting_group(group, outgoing[-1].rules.pod_affinity)
         if self.workloads.put(record.id, group) or earlier_labels != self.selections.earlier_labels(record.id):
             self.selections.put_job(record.id, record.namespace, record.group.labels, earlier_labels)
         is_networked = record.id in self.networked or _shapes_catalog(record.spec) or record.spec.is_available
@@ -989,6 +989,20 @@ class JobTable:
     def _put_counters(self, value: tuple[int, tuple[tuple[int, int], ...]]) -> None:
         self.next_number, finished = value
         self.finished = dict(finished)
+
+
+def _waiting_group(group: WorkloadGroup, old: PodAffinityRules) -> WorkloadGroup:
+    """Return a job's group while its update waits. New terms would repel neighbours that may have to restart.
+
+    An old term that the update removes must not repel the job's own replacements, or they would wait for ever.
+    """
+    kept = [
+        term
+        for term in old.required_anti
+        if term in group.rules.required_anti
+        or not term_matches(term, group.namespace, group.namespace, group.labels, namespace_labels)
+    ]
+    return replace(group, rules=replace(old, required_anti=tuple(kept)))
 
 
 def _labels_of(spec: ResolvedJob) -> dict[str, str]:

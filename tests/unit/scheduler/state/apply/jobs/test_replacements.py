@@ -530,11 +530,33 @@ def test_large_recreate_reserves_for_all_its_copies(
     assert len(world.settle()) == live(world, "web") == 8
 
 
-def test_large_recreate_waits_for_devices(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("together_max", [3, 1024], ids=["by-node", "by-copy"])
+@pytest.mark.parametrize(
+    "change",
+    [{"resources": {"requests": {"cpu": "100m", "gpu": 1}}}, affinity("podAntiAffinity", "web")],
+    ids=["gpu", "anti-affinity"],
+)
+def test_large_recreate_waits_for_more_than_amounts(
+    together_max: int, change: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(replacements, "STEP_MAX", 2)
+    monkeypatch.setattr(replacements, "TOGETHER_MAX", together_max)
     world = Cluster(spec(cpu=100, replicas=4, **RECREATE), gpus=Gpus(3, "t4"))
-    world.submit(spec(replicas=4, resources={"requests": {"cpu": "100m", "gpu": 1}}, **RECREATE))
+    world.register("a2", cpu=1000)
+    world.submit(spec(cpu=100, replicas=4, **RECREATE, **change))
     assert (finish(world), live(world, "web")) == ([], 4)
+    assert ("use RollingUpdate" in why(world)) == (together_max == 3)
+
+
+def test_large_recreate_with_devices_grows_in_place(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(replacements, "STEP_MAX", 2)
+    monkeypatch.setattr(replacements, "TOGETHER_MAX", 3)
+    world = Cluster(gpus=Gpus(4, "t4"))
+    world.register("a2", cpu=1000)
+    for cpu, running_cpu in ((100, 100), (300, 100), (250, 250)):
+        world.submit(spec(replicas=4, resources={"requests": {"cpu": f"{cpu}m", "gpu": 1}}, **RECREATE))
+        finish(world)
+        assert world.state.store.nodes.used(0).cpu_millicores == 4 * running_cpu
 
 
 @pytest.mark.parametrize("scarce", ["capacity", "quota"])
@@ -620,3 +642,41 @@ def test_old_copy_of_a_large_job_keeps_what_its_own_revision_needs(monkeypatch: 
     world.submit(spec(cpu=100, replicas=2, nodeSelector={"disk": "ssd"}))
     world.ends("default/web.0", BAD)
     assert world.settle() + finish(world) == ["web.0"]
+
+
+@pytest.mark.parametrize("kind", ["recreate", "gang-recreate", "ordered-recreate"])
+@pytest.mark.parametrize(("cpu", "release"), [(600, "3"), (1000, "2")], ids=["fits", "waits"])
+def test_second_recreate_reserves_or_waits_while_the_copies_stop(kind: str, cpu: int, release: str) -> None:
+    world = two_nodes(spec("neighbour", 100, **on("a2")), spec(cpu=400, **KINDS[kind]))
+    world.submit(spec(cpu=450, release=2, **KINDS[kind]))
+    world.submit(spec(cpu=cpu, release=3, **KINDS[kind]))
+    world.submit(spec("later", 450, replicas=2))
+    world.settle()
+    finish(world)
+    assert live(world, "web") == 2
+    assert running_releases(world) - {"1"} == {release}
+
+
+def test_scale_down_during_an_update_keeps_a_place_that_the_spread_rule_needs() -> None:
+    term = {"labelSelector": {"matchLabels": {"skerry/job": "web"}}, "topologyKey": "skerry/node", "maxSkew": 1}
+    fields = {"replicas": 3, "strategy": {"rollingUpdate": {"maxUnavailable": 3}}}
+    world = Cluster(spec(cpu=400, **fields))
+    world.register("a2", cpu=1000)
+    finish(world)
+    world.submit(spec(cpu=500, topologySpreadConstraints=[term], **fields))
+    world.submit(spec("later", 900))
+    scale(world, 2)
+    world.ends("default/web.2", STOPPED)
+    world.settle()
+    finish(world)
+    assert live(world, "web") == 2
+
+
+@pytest.mark.parametrize("is_cordoned", [False, True], ids=["at-once", "after-waiting"])
+def test_recreate_may_drop_the_anti_affinity_between_its_copies(is_cordoned: bool) -> None:
+    world = two_nodes(spec(cpu=400, **KINDS["recreate"], **affinity("podAntiAffinity", "web")))
+    cordon(world, "cordoned" if is_cordoned else "ready")
+    world.submit(spec(cpu=400, release=2, **KINDS["recreate"], **on("a1")))
+    cordon(world, "ready")
+    finish(world)
+    assert (live(world, "web"), running_releases(world)) == (2, {"2"})
