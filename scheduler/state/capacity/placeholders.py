@@ -23,12 +23,10 @@ from msgspec.structs import replace
 from scheduler.engine.rules.resources import Amounts
 from scheduler.engine.usage import Usage
 from scheduler.state.capacity import places
-from scheduler.state.capacity.places import NOTHING, Charge, Ledger, Place
+from scheduler.state.capacity.places import NOTHING, Charge, Ledger, Place, Tables
 from scheduler.state.pages import NamedRows, Section
-from scheduler.state.tables.allocations import NONE, AttemptTable
-from scheduler.state.tables.jobs import JobRecord, JobTable
-from scheduler.state.tables.namespaces import NamespaceTable
-from scheduler.state.tables.nodes import NodeTable
+from scheduler.state.tables.allocations import NONE
+from scheduler.state.tables.jobs import JobRecord
 
 SHARED: Final = -2
 """The ordinal of a placeholder that belongs to its job as a whole."""
@@ -69,9 +67,7 @@ class Placeholder(Struct, frozen=True, gc=False, array_like=True):
 class Placeholders:
     """All placeholders. The order of the keys in its indexes differs between replicas."""
 
-    def __init__(
-        self, jobs: JobTable, nodes: NodeTable, attempts: AttemptTable, namespaces: NamespaceTable, ledger: Ledger
-    ) -> None:
+    def __init__(self, tables: Tables, ledger: Ledger) -> None:
         self._rows: NamedRows[Placeholder] = NamedRows(Placeholder, lambda row: str(row.key))
         self.by_job: dict[int, dict[int, dict[int, Placeholder]]] = {}
         """By job number, ordinal and slot."""
@@ -85,10 +81,7 @@ class Placeholders:
         """Those that are charged to a node."""
         self._quota: dict[int, Usage] = {}
         """The held quota by priority."""
-        self._jobs = jobs
-        self._nodes = nodes
-        self._attempts = attempts
-        self._namespaces = namespaces
+        self._jobs, self._nodes, self._attempts, self._namespaces = tables
         self.ledger = ledger
 
     def put(self, placeholder: Placeholder) -> None:

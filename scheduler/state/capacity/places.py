@@ -125,16 +125,14 @@ class Charge(Struct, frozen=True, gc=False):
     """Whether it stands for a running copy. A placeholder repels other workloads, but satisfies no affinity."""
 
 
+Tables = tuple[JobTable, NodeTable, AttemptTable, NamespaceTable]
+
+
 class Ledger:
     """Charges places to the tables, for good or for the length of a `trial`."""
 
-    def __init__(
-        self, jobs: JobTable, nodes: NodeTable, attempts: AttemptTable, namespaces: NamespaceTable, volumes: VolumeTable
-    ) -> None:
-        self._jobs = jobs
-        self._nodes = nodes
-        self._attempts = attempts
-        self._namespaces = namespaces
+    def __init__(self, tables: Tables, volumes: VolumeTable) -> None:
+        self._jobs, self._nodes, self._attempts, self._namespaces = tables
         self._volumes = volumes
         self._trials: list[dict[Hashable, tuple[Charge, int]]] = []
         """The changes of each open trial with their signs, outermost first."""

@@ -29,10 +29,8 @@ from scheduler.state.capacity.holds import ALL_KINDS, NOMINATED, Hold, HoldKind,
 from scheduler.state.capacity.placeholders import SHARED, Placeholder, Placeholders
 from scheduler.state.capacity.spare import reduced_claims
 from scheduler.state.estimates import NEVER, Estimates
-from scheduler.state.tables.allocations import NONE, AttemptTable
-from scheduler.state.tables.jobs import JobRecord, JobTable
-from scheduler.state.tables.namespaces import NamespaceTable
-from scheduler.state.tables.nodes import NodeTable
+from scheduler.state.tables.allocations import NONE
+from scheduler.state.tables.jobs import JobRecord
 
 Nominations = list[tuple[JobRecord, Hold]]
 
@@ -91,22 +89,12 @@ class Precedence:
     """
 
     def __init__(
-        self,
-        jobs: JobTable,
-        nodes: NodeTable,
-        attempts: AttemptTable,
-        namespaces: NamespaceTable,
-        holds: Holds,
-        placeholders: Placeholders,
-        is_being_vacated: Callable[[int], bool],
+        self, tables: places.Tables, holds: Holds, placeholders: Placeholders, is_being_vacated: Callable[[int], bool]
     ) -> None:
-        self._jobs = jobs
-        self._nodes = nodes
-        self._attempts = attempts
-        self._namespaces = namespaces
+        self._jobs, self._nodes, self._attempts, self._namespaces = tables
         self._holds = holds
         self._placeholders = placeholders
-        self._estimates = Estimates(jobs, nodes, attempts)
+        self._estimates = Estimates(self._jobs, self._nodes, self._attempts)
         self._is_being_vacated = is_being_vacated
 
     # Whom a hold binds

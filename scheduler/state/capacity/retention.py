@@ -32,14 +32,12 @@ from scheduler.state.capacity import places
 from scheduler.state.capacity.free import FreeCapacity
 from scheduler.state.capacity.holds import HoldKind, Holds
 from scheduler.state.capacity.placeholders import SHARED, Placeholder, Placeholders
-from scheduler.state.capacity.places import NOTHING, Charge, Place
+from scheduler.state.capacity.places import NOTHING, Charge, Place, Tables
 from scheduler.state.capacity.precedence import Precedence
 from scheduler.state.evaluations import expects_attempt
 from scheduler.state.results import Change
-from scheduler.state.tables.allocations import NONE, AttemptTable
-from scheduler.state.tables.jobs import JobRecord, JobTable
-from scheduler.state.tables.namespaces import NamespaceTable
-from scheduler.state.tables.nodes import NodeTable
+from scheduler.state.tables.allocations import NONE
+from scheduler.state.tables.jobs import JobRecord
 
 OWNERS_MAX: Final = 1024
 """A job with more allocations shares their places, which adds them up by node. That makes its updates cheap."""
@@ -58,20 +56,8 @@ class Ended(Struct, frozen=True):
 class Retention:
     """The rules that change `Placeholders`. Times are Unix milliseconds."""
 
-    def __init__(
-        self,
-        jobs: JobTable,
-        nodes: NodeTable,
-        attempts: AttemptTable,
-        namespaces: NamespaceTable,
-        holds: Holds,
-        placeholders: Placeholders,
-        precedence: Precedence,
-    ) -> None:
-        self._jobs = jobs
-        self._nodes = nodes
-        self._attempts = attempts
-        self._namespaces = namespaces
+    def __init__(self, tables: Tables, holds: Holds, placeholders: Placeholders, precedence: Precedence) -> None:
+        self._jobs, self._nodes, self._attempts, self._namespaces = tables
         self._holds = holds
         self._revisions = holds.revisions
         self._placeholders = placeholders
@@ -265,28 +251,26 @@ class Retention:
         return own if suffices or job.is_pinned or (row != NONE and self._attempts.is_live(row)) else NOTHING
 
     def _only_shares(self, job: JobRecord, ordinal: int) -> bool:
-        """Return whether an allocation gets no placeholder of its own. Shared ones are cut to the current revision."""
-        if job.is_pinned or job.spec.gang or self._revisions.of(job, ordinal) != job.revision_start:
-            return False
-        # An update has counted a surplus copy as gone, even if it returns as a surge.
-        return job.wanted > OWNERS_MAX or (not job.is_replica(ordinal) and self._jobs.depends_on_workloads(job))
+        """Return whether an allocation gets no placeholder of its own, because the job's shared ones serve better."""
+        # Shared places are cut to the current revision, and any one allocation may take them.
+        can_share = not (job.is_pinned or job.spec.gang) and self._revisions.of(job, ordinal) == job.revision_start
+        # An update has counted a surplus copy as gone. Even if that returns as a surge, its place must repel nothing.
+        would_repel = not job.is_replica(ordinal) and self._jobs.depends_on_workloads(job)
+        return can_share and (would_repel or job.wanted > OWNERS_MAX)
 
     def _has_successor(self, job: JobRecord, placeholder: Placeholder) -> bool:
-        """Return whether a placeholder's allocation is about to need it."""
+        """Return whether a placeholder's allocation will need it: soon, unless it can run nowhere else."""
         ordinal, slot, row = placeholder.ordinal, placeholder.slot, job.newest_row(placeholder.ordinal)
         if job.is_system and slot != NONE and job.ordinal_on.get(slot) != ordinal:
             return False  # the ordinal has passed to another node
-        if ordinal in job.pending:
-            return job.is_pinned or job.delay.until_ms <= placeholder.since_ms  # a delay may last for hours
         if row != NONE and self._attempts.is_live(row) and not self._attempts.is_abandoned(row):
             return self._attempts.stop_index[row] > 0 and job.wants(ordinal)
-        may_wait = job.is_pinned or job.progress.recreating or self._may_wait_for_its_turn(job)
-        return may_wait and expects_attempt(job, self._attempts, ordinal)
+        return expects_attempt(job, self._attempts, ordinal) and (job.is_pinned or self._starts_soon(job, placeholder))
 
-    def _may_wait_for_its_turn(self, job: JobRecord) -> bool:
-        """Return whether later allocations of an ordered job need places of their own, and keep no earlier one out."""
-        if not (job.spec.ordered and self._jobs.depends_on_workloads(job)):
-            return False
+    def _starts_soon(self, job: JobRecord, placeholder: Placeholder) -> bool:
+        """Return whether an allocation waits neither for a delay, nor for siblings that may need its place."""
+        if placeholder.ordinal in job.pending:
+            return job.delay.until_ms <= placeholder.since_ms
         return all(self.is_sufficient(job, one, self._placeholders.slot_of(job, one)) for one in job.pending.ordinals())
 
     def _put(self, placeholder: Placeholder) -> None:

@@ -459,7 +459,8 @@ class JobRecord(Struct, eq=False, gc=False):
         """How many of the `wanted` allocations, from ordinal 0 on, may get attempts now."""
         if self.progress.closed or self.progress.outcome or self.progress.recreating:
             return 0
-        is_limited = self.spec.ordered or self.spec.batch.parallelism
+        spec = self.stored.spec  # `progress` follows the current revision only
+        is_limited = spec.ordered or spec.batch.parallelism
         return min(self.progress.admitted, self.wanted) if is_limited else self.wanted
 
     @property

@@ -41,8 +41,11 @@ class AffinityModel(Struct, frozen=True):
         fields = ("affinity", "topologySpreadConstraints", "realtime")
         return any(field in file for file in self.files.values() for field in fields)
 
-    def violation(self, job: str, node: str, placed: Sequence[Placement]) -> str:
-        """Return the rule that one more allocation of `job` on `node` would violate, or "" if there is none."""
+    def violation(self, job: str, node: str, placed: Sequence[Placement], held: Sequence[Placement] = ()) -> str:
+        """Return the rule that one more allocation of `job` on `node` would violate, or "" if there is none.
+
+        A `held` place may count for spread, as a pod that waits for its restart does in Kubernetes.
+        """
         if not self.has_node_affinity(job, node):
             return "the node does not match its node affinity"
         if problem := self.anti_affinity_violation(job, node, placed):
@@ -51,7 +54,7 @@ class AffinityModel(Struct, frozen=True):
             return "no allocation there satisfies its pod affinity"
         for rule in self.files.get(job, {}).get("topologySpreadConstraints", ()):
             if rule["whenUnsatisfiable"] == HARD:
-                skew = self._skew(rule, job, node, placed)
+                skew = min(self._skew(rule, job, node, counted) for counted in (placed, [*placed, *held]))
                 if skew > rule["maxSkew"]:
                     return f"its skew over {rule['topologyKey']} would be {skew}"
         return ""
@@ -146,6 +149,7 @@ def check_affinity(trace: Trace, model: AffinityModel) -> list[Failure]:
             attempt = (event.text("allocation"), event.number("epoch")) if event.k == "place" else ("", 0)
             changes.setdefault((event.number("index"), do, *attempt), event)
     placed: dict[tuple[str, int], Placement] = {}
+    held: dict[str, Placement] = {}
     nodes = dict(model.nodes)
     for (index, do, allocation, epoch), event in sorted(changes.items(), key=lambda change: change[0][0]):
         job, node = allocation.rpartition(".")[0], event.text("node")
@@ -156,11 +160,13 @@ def check_affinity(trace: Trace, model: AffinityModel) -> list[Failure]:
                 nodes[node] = model.nodes[node]
         elif do == "release":
             placed.pop((allocation, epoch), None)
-        elif reason := AffinityModel(model.files, nodes).violation(
-            job, node, [where for key, where in placed.items() if key != (allocation, event.get("migrates"))]
-        ):
-            detail = f"{allocation} was placed on {node} at index {index}, though {reason}"
-            return [Failure("affinity-rules", detail, (event.ref,))]
+            if event.has("held"):
+                held[allocation] = job, node
         else:
+            held.pop(allocation, None)
+            others = [where for key, where in placed.items() if key != (allocation, event.get("migrates"))]
+            if reason := AffinityModel(model.files, nodes).violation(job, node, others, list(held.values())):
+                detail = f"{allocation} was placed on {node} at index {index}, though {reason}"
+                return [Failure("affinity-rules", detail, (event.ref,))]
             placed[allocation, epoch] = job, node
     return []

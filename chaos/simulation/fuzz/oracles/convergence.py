@@ -256,7 +256,7 @@ def check_migrations(state: FSM, processes: Mapping[str, Mapping[AttemptKey, Wor
 def check_drains(state: FSM) -> str:
     """Check that live drains have ended, and that no service remains on a draining node when its budget allows a move.
 
-    Services that are in a rollout or have pending allocations are exempt.
+    Services that are in a rollout, have pending allocations or have spent their ``maxUnavailable`` are exempt.
     """
     store = state.store
     for batch in store.moves.running():
@@ -267,6 +267,8 @@ def check_drains(state: FSM) -> str:
         for row in sorted(store.nodes.rows[slot]) if entry.state is NodeState.DRAINING and not entry.lost_index else ():
             record = store.job_of(row)
             busy = record.rollout.is_active or len(record.pending) > 0 or record.admitted < record.replicas
+            unready, update = sum(not store.is_ready(one) for one in record.replica_rows.tolist()), record.spec.update
+            busy = busy or (update.is_rolling and store.is_ready(row) and unready >= max(1, update.unavailable_max))
             states = [store.attempts.state(newest) for newest in record.replica_rows.tolist() if newest >= 0]
             active = states.count(AllocationState.RUNNING) + states.count(AllocationState.PLACED)
             if record.spec.workload.kind == "service" and not busy and record.spec.available_min < active:

@@ -680,3 +680,29 @@ def test_recreate_may_drop_the_anti_affinity_between_its_copies(is_cordoned: boo
     cordon(world, "ready")
     finish(world)
     assert (live(world, "web"), running_releases(world)) == (2, {"2"})
+
+
+def test_old_copy_returns_while_an_update_drops_its_order() -> None:
+    world = Cluster(spec(cpu=400, **ORDERED))
+    finish(world)
+    world.submit(spec(cpu=700, replicas=2))
+    world.ends("default/web.1", BAD)
+    assert finish(world) == ["web.1"]
+
+
+def test_surge_copy_that_crashes_keeps_its_place() -> None:
+    surging = {"strategy": {"rollingUpdate": {"maxSurge": 1, "maxUnavailable": 0}}}
+    world = Cluster(spec(cpu=400, **surging))
+    world.submit(spec(cpu=400, release=2, **surging))
+    world.schedule()
+    world.submit(spec("later", 400))
+    world.ends("default/web.1", BAD)
+    assert (world.settle(), world.settle(20_000)) == ([], ["web.1"])
+
+
+def test_service_that_returns_as_a_system_job_keeps_no_place_on_another_node() -> None:
+    world = two_nodes(spec(**on("a2")))
+    world.stop("web")
+    world.submit(spec(kind="system"))
+    stop_all(world)
+    assert not check_placeholders(world.state.store)
