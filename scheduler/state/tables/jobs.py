@@ -898,6 +898,7 @@ class JobTable:
         self._set_charge(record, NO_CHARGE)
         self.finished.pop(record.number, None)
         record.pending.clear()
+        record.end_rollout()  # a replacement may be queued
         self.update_queue(record)
         self.workloads.drop(record.id)
         self.selections.remove_job(record.id)

@@ -706,3 +706,20 @@ def test_service_that_returns_as_a_system_job_keeps_no_place_on_another_node() -
     world.submit(spec(kind="system"))
     stop_all(world)
     assert not check_placeholders(world.state.store)
+
+
+def test_job_that_finishes_while_its_replacement_waits_leaves_the_queue() -> None:
+    world = Cluster(spec("neighbour", 300), spec(restartPolicy="Never"))
+    world.submit(spec(cpu=900, restartPolicy="Never"))
+    world.ends("default/web.0", BAD)
+    assert world.apply(commands.PurgeJob("default", "web", world.now_ms)).ok
+    assert world.settle() == []
+
+
+def test_system_job_that_loses_all_nodes_but_its_canary_still_needs_a_promotion() -> None:
+    world = two_nodes(spec(kind="system", strategy={"canary": 1}))
+    world.submit(spec(kind="system", release=2, strategy={"canary": 1}))
+    finish(world)
+    world.cordon("a2", "draining")
+    finish(world)
+    assert (running_releases(world), world.state.store.jobs.by_id[WEB].status.stable) == ({"2"}, False)
