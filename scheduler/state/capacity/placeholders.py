@@ -47,7 +47,7 @@ class Placeholder(Struct, frozen=True, gc=False, array_like=True):
     """The node, or `NONE` for quota."""
     job: int
     ordinal: int
-    place: dict[str, int]
+    place: Place
     priority: int
     version: int
     """The version of the job to whose needs it was last cut."""
@@ -56,7 +56,7 @@ class Placeholder(Struct, frozen=True, gc=False, array_like=True):
     since_ms: int
     """The Unix time at which it last grew, or its job got a new revision."""
     is_charged: bool = True
-    """False while an allocation that can run nowhere else waits to get its place back."""
+    """False while an allocation that can run nowhere else waits to get its own place back."""
 
     @property
     def key(self) -> Key:
@@ -89,6 +89,7 @@ class Placeholders:
         assert placeholder.key not in self.on.get(placeholder.slot, ()), "it would be charged twice"
         self._rows.put(placeholder)
         self._index(placeholder)
+        self._charge(placeholder, 1)
 
     def remove(self, placeholder: Placeholder) -> None:
         """Remove a placeholder, and free what it kept."""
@@ -100,12 +101,22 @@ class Placeholders:
         _unindex(self.by_job[number], ordinal, slot)
         if not self.by_job[number]:
             del self.by_job[number]
-        if placeholder.is_charged:
-            self._charge(placeholder, -1)
-            if slot != NONE:
-                _unindex(self._by_priority, placeholder.priority, key)
-        else:
+        self._charge(placeholder, -1)
+        if not placeholder.is_charged:
             _unindex(self.uncharged_on, slot, key)
+        elif slot != NONE:
+            _unindex(self._by_priority, placeholder.priority, key)
+
+    def resize(self, before: Placeholder, after: Placeholder) -> None:
+        """Replace a shared placeholder by one of the same priority. Charging only the difference keeps that cheap."""
+        if not after.place:
+            self.remove(before)
+            return
+        for one, other, sign in ((before, after, -1), (after, before, 1)):
+            if difference := places.minus(one.place, other.place):
+                self._charge(replace(one, place=difference), sign)
+        self._rows.put(after)
+        self._index(after)
 
     def release(self, job: JobRecord, ordinal: int | None = None) -> None:
         """Remove the placeholders of a job, or of one of its allocations."""
@@ -125,14 +136,14 @@ class Placeholders:
         if ordinal == SHARED:
             self.sharing.setdefault(number, {})[slot] = placeholder
         self.by_job.setdefault(number, {}).setdefault(ordinal, {})[slot] = placeholder
-        if placeholder.is_charged:
-            self._charge(placeholder, 1)
-            if slot != NONE:
-                self._by_priority.setdefault(placeholder.priority, {})[key] = placeholder
-        else:
+        if not placeholder.is_charged:
             self.uncharged_on.setdefault(slot, {})[key] = placeholder
+        elif slot != NONE:
+            self._by_priority.setdefault(placeholder.priority, {})[key] = placeholder
 
     def _charge(self, placeholder: Placeholder, sign: int) -> None:
+        if not placeholder.is_charged:
+            return
         charge = self.charge_of(placeholder)
         self.ledger.add(charge, sign)
         if placeholder.slot != NONE:
@@ -231,7 +242,7 @@ class Placeholders:
         """Return the job's shared placeholder on one node, or its largest on all nodes."""
         by_slot = self._shared_with(job)
         found = by_slot.values() if slot is None else filter(None, [by_slot.get(slot)])
-        on_nodes = (one for one in found if one.is_charged and one.slot != NONE)
+        on_nodes = (one for one in found if one.slot != NONE)
         largest = heapq.nlargest(LENT_MAX, on_nodes, key=lambda one: (sum(one.place.values()), one.slot))
         return list(map(self.charge_of, largest))
 
@@ -241,7 +252,7 @@ class Placeholders:
         Lending takes time, so a few of the job's shared places come first, then all, then those of lower priorities.
         """
         if len(self._shared_with(job)) > LENT_FIRST:
-            on_nodes = (one for one in self.of(job, SHARED).values() if one.is_charged and one.slot != NONE)
+            on_nodes = (one for one in self.of(job, SHARED).values() if one.slot != NONE)
             large_enough = (one for one in on_nodes if places.fit_count(one.place, job, 1))
             yield list(map(self.charge_of, islice(large_enough, LENT_FIRST))), False
         shared, has_lower = self.shared(job), self.any_below(job.spec.priority)
@@ -307,6 +318,7 @@ class Placeholders:
             if placeholder.job not in self._jobs.by_number or not NONE <= placeholder.slot < len(self._nodes):
                 raise ValueError("a placeholder belongs to no job or node")
             self._index(placeholder)
+            self._charge(placeholder, 1)
 
     def sections(self) -> dict[str, Section]:
         """Return the replicated sections."""

@@ -111,7 +111,7 @@ class Retention:
     def keep_quota(self, job: JobRecord, row: int, now_ms: int) -> None:
         """Share the quota of an attempt on a lost node that is no longer charged, and has no successor."""
         if self._namespaces.has_quota(job.namespace) and not job.stopped:
-            self._add(self._new(job, SHARED, NONE, self._attempts.usage(row), self._count_of(job, row), now_ms))
+            self._share(job, NONE, self._attempts.usage(row), self._count_of(job, row), now_ms)
 
     def will_be_kept_from(self, job: JobRecord, row: int) -> bool:
         """Return whether a stopping attempt's place will pass to a new revision that `job` does not outrank."""
@@ -131,8 +131,8 @@ class Retention:
                 self._add(replace(left, ordinal=SHARED))
         if slot in placeholders.of(job, SHARED):
             lacking = places.minus(growth, placeholders.ledger.free_part(job, slot, growth))
-            shared = self._pop(job, SHARED, slot)
-            self._put(replace(shared, place=dict(places.minus(shared.place, lacking))))
+            shared = placeholders.of(job, SHARED)[slot]
+            placeholders.resize(shared, replace(shared, place=places.minus(shared.place, lacking)))
         self._add(self._new(job, ordinal, slot, growth, _concurrency(job.spec), now_ms), shares_rest=True)
 
     def is_shared_spoken_for(self, job: JobRecord) -> bool:
@@ -148,11 +148,26 @@ class Retention:
 
     # When an attempt is placed
 
-    def is_involved(self, job: JobRecord, slots: Mapping[int, int]) -> bool:
-        """Return whether placements, given as slots by ordinal, need `taking`."""
-        if self._placeholders.has(job) or not self._placeholders.on.keys().isdisjoint(slots.values()):
-            return True
-        return self._namespaces.has_quota(job.namespace) and any(self._is_lost_and_outdated(job, one) for one in slots)
+    def takes_only_shared(self, job: JobRecord) -> bool:
+        """Return whether a plain job's placement can take no placeholder but the shared one on its node."""
+        placeholders = self._placeholders
+        kinds = placeholders.by_job.get(job.number, {})
+        has_others = len(kinds) > (SHARED in kinds) or NONE in placeholders.of(job, SHARED)
+        return not has_others and not placeholders.any_below(job.spec.priority)
+
+    def take_shared(self, job: JobRecord, slots: Mapping[int, int], now_ms: int) -> bool:
+        """Like `taking` for many placements of a plain job, given as slots by ordinal, if that is enough. Say if so."""
+        placeholders = self._placeholders
+        if not self.takes_only_shared(job) or not placeholders.uncharged_on.keys().isdisjoint(slots.values()):
+            return False
+        if self._namespaces.has_quota(job.namespace) and any(self._is_lost_and_outdated(job, one) for one in slots):
+            return False
+        for ordinal, slot in slots.items() if placeholders.has(job) else ():
+            if shared := placeholders.of(job, SHARED).get(slot):
+                rest = places.minus(shared.place, places.requested(job, ordinal))
+                placeholders.resize(shared, replace(shared, place=rest, since_ms=max(now_ms, shared.since_ms)))
+            self.changed_jobs[job.number] = None
+        return True
 
     def _is_lost_and_outdated(self, job: JobRecord, ordinal: int) -> bool:
         row = job.newest_row(ordinal)
@@ -177,7 +192,7 @@ class Retention:
             rest[slot] = places.minus(rest.get(slot, NOTHING), placeholders.ledger.of_attempt(rows[0]).place)
             rest[NONE] = places.minus(quota, job.usage) if self._namespaces.has_quota(job.namespace) else NOTHING
             for where, place in sorted(rest.items()):
-                self._add(self._new(stored, SHARED, where, place, min(counts), now_ms))
+                self._share(stored, where, place, min(counts), now_ms)
         for placeholder in sorted(lower, key=_rank):
             self._put(placeholder)
         self.note_freed(slot)  # a nomination may have kept a placeholder out
@@ -216,21 +231,38 @@ class Retention:
     def _add(self, added: Placeholder, *, shares_rest: bool = False) -> None:
         """Add to a placeholder what its allocation needs of `added`."""
         job, ordinal, slot = self._jobs.by_number[added.job], added.ordinal, added.slot
-        place: Place = added.place
-        count = added.count
+        if ordinal == SHARED:
+            self._share(job, slot, added.place, added.count, added.since_ms)
+            return
+        place, count = added.place, added.count
         if slot in self._placeholders.of(job, ordinal):
             before = self._pop(job, ordinal, slot)
             place, count = places.plus(place, before.place), min(count, before.count)
-        if ordinal == SHARED:
-            kept = self._shared_part(job, slot, place)
-            self.changed_jobs[job.number] = None
-        else:
-            kept = self._own_part(job, added, place)
-            rest = places.minus(place, kept)
-            if rest and (shares_rest or (not kept and expects_attempt(job, self._attempts, ordinal))):
-                self._add(self._new(job, SHARED, slot, rest, count, added.since_ms))
+        kept = self._own_part(job, added, place)
+        rest = places.minus(place, kept)
+        if rest and (shares_rest or (not kept and expects_attempt(job, self._attempts, ordinal))):
+            self._share(job, slot, rest, count, added.since_ms)
         if kept:
             self._put(self._new(job, ordinal, slot, kept, count, added.since_ms))
+
+    def _share(self, job: JobRecord, slot: int, place: Place, count: int, now_ms: int) -> None:
+        """Add to a shared placeholder whatever part of a place is free, and of use to the job."""
+        placeholders, before = self._placeholders, self._placeholders.of(job, SHARED).get(slot)
+        if before is not None and before.version != job.version:
+            placeholders.remove(before)
+            place, count, before = places.plus(place, before.place), min(count, before.count), None
+        if before is None and slot != NONE and not self.suits(job, slot):
+            return
+        had = NOTHING if before is None else before.place
+        wanted = places.minus(self._shared_part(job, slot, places.plus(had, place)), had)
+        place = places.plus(had, placeholders.ledger.free_part(job, slot, wanted))
+        if before is not None:
+            placeholders.resize(before, self._new(job, SHARED, slot, place, min(count, before.count), now_ms))
+        elif place:
+            placeholders.put(self._new(job, SHARED, slot, place, count, now_ms))
+        self.changed_jobs[job.number] = None
+        if slot in self._holds.on:
+            self._nodes.altered[slot] = None
 
     def _shared_part(self, job: JobRecord, slot: int, place: Place) -> Place:
         count = _concurrency(job.spec)
@@ -274,17 +306,13 @@ class Retention:
         return all(self.is_sufficient(job, one, self._placeholders.slot_of(job, one)) for one in job.pending.ordinals())
 
     def _put(self, placeholder: Placeholder) -> None:
-        """Store a placeholder, and charge it if it may be. If it may not, or that is not certain, `settle` decides."""
+        """Store a placeholder, and charge it if it may be. If that is not certain, `settle` decides."""
         job, slot = self._revisions.record(self._jobs.by_number[placeholder.job], placeholder.ordinal), placeholder.slot
-        free = dict(self._placeholders.ledger.free_part(job, slot, placeholder.place))
-        if slot == NONE and placeholder.ordinal != SHARED and free != placeholder.place:
-            self._add(replace(placeholder, ordinal=SHARED, place=free))
+        fits = self._placeholders.ledger.free_part(job, slot, placeholder.place) == placeholder.place
+        if placeholder.ordinal == SHARED or (slot == NONE and not fits):  # any part of it is of use
+            self._share(job.stored, slot, placeholder.place, placeholder.count, placeholder.since_ms)
             return
-        if placeholder.ordinal == SHARED:  # any part of it is of use
-            if not free:
-                return
-            placeholder = replace(placeholder, place=free)
-        is_charged = slot == NONE or (free == placeholder.place and self.suits(job, slot))
+        is_charged = slot == NONE or (fits and self.suits(job, slot))
         self._placeholders.put(replace(placeholder, is_charged=is_charged))
         if not is_charged or slot in self._holds.on:
             self._nodes.altered[slot] = None
@@ -443,7 +471,7 @@ class Retention:
         for job, hold in holds:
             if hold.ordinal == SHARED:
                 for slot in (hold.slot, NONE) if self._namespaces.has_quota(job.namespace) else (hold.slot,):
-                    self._add(self._new(job, SHARED, slot, dict(hold.amounts), job.spec.replicas, hold.since_ms))
+                    self._share(job, slot, dict(hold.amounts), job.spec.replicas, hold.since_ms)
                 continue
             row = job.newest_row(hold.ordinal if hold.inherited_from == NONE else hold.inherited_from)
             if row != NONE and not self._attempts.is_live(row) and (ended := self.before_end(row)):
