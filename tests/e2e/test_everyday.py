@@ -59,7 +59,7 @@ def attempts(cluster: CliCluster, name: str) -> list[tuple[str, int]]:
 def test_scale_and_restart(cluster: CliCluster) -> None:
     cluster.json("job", "scale", "web", "2", "--wait")
     assert attempts(cluster, "web") == [("running", 1)] * 2
-    cluster.json("job", "restart", "daemon", "--wait")
+    assert "restart requested" in cluster.run("job", "restart", "daemon", "--wait").stdout
     assert attempts(cluster, "daemon") == [("running", 2)] * 2
     assert "restarted" in cluster.run("job", "history", "daemon").stdout
 
@@ -123,12 +123,14 @@ def test_update_reserves_its_growth_before_it_stops_the_old_copy(cluster: CliClu
     def sized(name: str, cpu: str) -> dict[str, Any]:
         return {"name": name, "namespace": "tight", **IDLE, "resources": {"requests": {"cpu": cpu}}}
 
-    slow = {"command": ["/bin/sh", "-c", "trap '' TERM; sleep 600"], "terminationGracePeriodSeconds": 4}
+    slow = {"command": ["/bin/sh", "-c", "trap '' TERM; sleep 600"], "terminationGracePeriodSeconds": 6}
     cluster.json("namespace", "set", "tight", "cpu=30m")
     submit(cluster, sized("api", "10m") | slow, "--wait")
     submit(cluster, sized("api", "30m"), "--no-wait")
     submit(cluster, sized("later", "10m"), "--no-wait")
     until(lambda: cluster.json("namespace", "show", "tight")["held"] == {"cpu": "20m"})
+    assert "cpu 10m/30m (20m more held)" in cluster.run("namespace", "ls").stdout
+    assert "% held" in cluster.run("node", "ls").stdout
     until(lambda: attempts(cluster, "tight/api") == [("running", 2)])
     assert cluster.json("job", "show", "tight/later")["counts"]["running"] == 0
     for name in ("later", "api"):

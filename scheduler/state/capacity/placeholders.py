@@ -218,6 +218,15 @@ class Placeholders:
         own = [self.charge_of(one) for one in self.of(job, ordinal).values() if one.is_charged and one.slot != NONE]
         return [*own, self.ledger.of_attempt(job.newest_row(ordinal))] if self._has_running_copy(job, ordinal) else own
 
+    def members_on(self, job: JobRecord, slot: int) -> list[int]:
+        """Return a gang's pending members that have a place on a node. They may change places with each other."""
+        if not job.spec.gang:
+            return []
+        attempts = self._attempts
+        ordinals = [ordinal for _, number, ordinal in self.on.get(slot, ()) if number == job.number]
+        ordinals += [attempts.ordinal[row] for row in self._nodes.rows[slot] if attempts.job[row] == job.number]
+        return sorted(filter(job.pending.__contains__, dict.fromkeys(ordinals)))
+
     def has_place(self, job: JobRecord, ordinal: int) -> bool:
         """Return whether an allocation has `inherited` anything."""
         own = self.of(job, ordinal).values()

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
+from contextlib import ExitStack
 from enum import Enum
 from functools import cache
 
@@ -265,10 +266,10 @@ class Precedence:
 
     def _fitting(self, nominations: Nominations, slot: int, leaving: Sequence[int]) -> Nominations:
         placeholders, fitting = self._placeholders, []
-        with placeholders.ledger.trial():
+        with ExitStack() as loans:
             for job, hold in nominations:
-                for charge in (*placeholders.inherited(job, hold.ordinal), *placeholders.shared(job, slot)):
-                    placeholders.ledger.lend(charge)
+                ordinals = hold.ordinal, *placeholders.members_on(job, slot)
+                loans.enter_context(placeholders.lent(job, ordinals, placeholders.shared(job, slot)))
             free = FreeCapacity(self._nodes, self._attempts, slot, leaving)
             for job, hold in nominations:
                 with WorkingOn(job.id):

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from itertools import filterfalse
 from typing import Final
 
 import numpy as np
@@ -232,26 +233,29 @@ class _Search:
 
     def add_at_once(self, ordinals: Sequence[int]) -> bool:
         """Like `add`, for a whole step. The places of the job's surplus copies count too, because they are stopping."""
-        job, attempts = self._job, self._store.attempts
+        job, attempts, placeholders = self._job, self._store.attempts, self._store.placeholders
         rows = np.concatenate([job.newest[job.wanted :], job.newest[list(job.gaps)]])
         rows = rows[rows != NONE]
+        stopping = rows[attempts.awaited(rows)][:STEP_MAX].tolist()
+        spare = list(map(self._ledger.of_attempt, stopping))
+        spare += [Charge(job, NONE, NONE, attempts.usage(row)) for row in stopping]
+        for ordinal in filterfalse(job.wants, placeholders.owners(job)):
+            spare += [placeholders.charge_of(one) for one in placeholders.of(job, ordinal).values() if one.is_charged]
         with self.begin():
-            return self.add(ordinals, rows[attempts.awaited(rows)][:STEP_MAX].tolist())
+            return self.add(ordinals, spare)
 
-    def add(self, ordinals: Sequence[int], surplus: Sequence[int] = ()) -> bool:
-        """Find places for copies that stop together, and for which the attempts in `surplus` stop too."""
+    def add(self, ordinals: Sequence[int], spare: Sequence[Charge] = ()) -> bool:
+        """Find places for copies that stop together. They may also count on the `spare` places and quota."""
         job, placeholders = self._job, self._store.placeholders
         optional = list(filter(self._is_down_anyway, ordinals))
         had = {ordinal: placeholders.inherited(job, ordinal) for ordinal in ordinals}
-        spare = [self._ledger.of_attempt(row) for row in surplus]
-        with placeholders.lent(job, ordinals, spare):
+        with placeholders.lent(job, ordinals, (charge for charge in spare if charge.slot != NONE)):
             found = self._assume_all(ordinals, optional)
         if found is None:
             return False
-        if self._store.namespaces.has_quota(job.namespace):
-            spare += [Charge(job, NONE, NONE, self._store.attempts.usage(row)) for row in surplus]
-            if not self._add_quota(found, had, places.by_slot(spare).get(NONE, NOTHING)):
-                return False
+        has_quota = self._store.namespaces.has_quota(job.namespace)
+        if has_quota and not self._add_quota(found, had, places.by_slot(spare).get(NONE, NOTHING)):
+            return False
         for charge in _growth(found, had, spare):
             self.growth.append(charge)
             self._ledger.assume(charge)

@@ -198,12 +198,12 @@ class Retention:
         self.note_freed(slot)  # a nomination may have kept a placeholder out
 
     def _own_in_reach(self, job: JobRecord, ordinal: int, slot: int) -> list[Placeholder]:
-        """Return the placeholders of its own job that a placement frees. The members of a gang may change places."""
-        own, shared = self._placeholders.of(job, ordinal), self._placeholders.of(job, SHARED)
-        on_node = self._placeholders.on.get(slot, {}).values() if job.spec.gang else ()
-        members = (one for one in on_node if one.job == job.number and one.ordinal not in (ordinal, SHARED))
-        swapped = [one for one in members if one.ordinal in job.pending]
-        return [*own.values(), *(shared[key] for key in (slot, NONE) if key in shared), *swapped]
+        """Return the placeholders of its own job that a placement frees."""
+        placeholders = self._placeholders
+        others = [(SHARED, slot), (SHARED, NONE)]
+        others += [(member, slot) for member in placeholders.members_on(job, slot) if member != ordinal]
+        found = (placeholders.of(job, owner).get(where) for owner, where in others)
+        return [*placeholders.of(job, ordinal).values(), *filter(None, found)]
 
     def _in_the_way(self, job: JobRecord, ordinal: int, slot: int) -> list[Placeholder]:
         """Return the placeholders of lower priorities on a node, unless the allocation fits beside them."""

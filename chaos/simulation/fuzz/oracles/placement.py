@@ -141,6 +141,7 @@ def _replacement_fits(store: StateStore, job: JobRecord, row: int) -> bool:
         node, others = store.nodes.entries[slot], [other for other in store.nodes.rows[slot] if other != row]
         is_open = node.is_schedulable and suits(job, node, permanently=True)
         is_open = is_open and slot not in store.holds.on and slot not in store.placeholders.on
-        if is_open and has_room(store, job, slot, others):
+        has_address = not job.needs_address or row in store.nodes.rows[slot] or store.nodes.has_addresses(slot, 1)
+        if is_open and has_address and has_room(store, job, slot, others):
             return True
     return False

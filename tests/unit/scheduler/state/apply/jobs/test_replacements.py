@@ -723,3 +723,23 @@ def test_system_job_that_loses_all_nodes_but_its_canary_still_needs_a_promotion(
     world.cordon("a2", "draining")
     finish(world)
     assert (running_releases(world), world.state.store.jobs.by_id[WEB].status.stable) == ({"2"}, False)
+
+
+def test_recreate_without_a_place_waits_also_right_after_a_reboot() -> None:
+    world = Cluster(spec("neighbour", 300), spec(**RECREATE))
+    world.register("a1", cpu=1000, incarnation="i2", boot="b2")
+    world.submit(spec(cpu=900, **RECREATE))
+    assert sorted(finish(world)) == ["neighbour.0", "web.0"]
+
+
+def test_gang_member_may_be_nominated_for_the_place_of_another() -> None:
+    world = two_nodes(spec(cpu=900, **KINDS["gang"]))
+    world.register("a3", cpu=1000)
+    world.submit(spec("low", 900, priority=-1))
+    world.settle()
+    world.cordon(str(world.formatted("default/web.0").node))
+    for member in ("default/web.0", "default/web.1"):
+        world.ends(member, BAD)
+    assert world.settle(HOUR_MS) == []
+    assert len(world.state.store.precedence.nominations()) == 2
+    assert sorted(finish(world)) == ["web.0", "web.1"]
