@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import cached_property
 from itertools import filterfalse
 from typing import Final
 
@@ -197,12 +198,6 @@ def nodes_with_room(store: StateStore, job: JobRecord, ordinal: int) -> list[int
     return slots
 
 
-def is_running(store: StateStore, rows: Int64s) -> Mask:
-    """Return which attempts are live, and neither stopping nor given up with their node."""
-    running: Mask = store.attempts.awaited(rows) & (store.attempts.stop_index.gather(rows) == 0)
-    return running
-
-
 class _Search:
     """Places for replacements, each of which is charged while the next is looked for.
 
@@ -291,13 +286,20 @@ class _Search:
         store, job, row = self._store, self._job, self._job.newest_row(ordinal)
         if row == NONE:
             return job.is_system  # one full node must not hold up the others
-        if is_running(store, np.array([row]))[0] and not store.attempts.lost_index[row]:
+        if store.attempts.is_live(row) and not store.attempts.lost_index[row]:
             return False
-        with store.placeholders.lent(job, (ordinal,)):
+        with store.placeholders.lent(job, (ordinal,), self._left_to_the_job):
             if store.attempts.lost_index[row] and store.attempts.node[row] in nodes_with_room(store, job, ordinal):
                 return True
             could_return = nodes_with_room(store, store.revisions.record(job, ordinal), ordinal)
         return not could_return and bool(_suitable(store, job).any())
+
+    @cached_property
+    def _left_to_the_job(self) -> list[Charge]:
+        """The job's shared places and those of its stopping copies. An earlier update may have counted on them."""
+        attempts, rows = self._store.attempts, self._job.newest[self._job.newest != NONE]
+        stopping = rows[attempts.awaited(rows) & (attempts.stop_index.gather(rows) > 0)][:STEP_MAX].tolist()
+        return [*self._store.placeholders.shared(self._job.stored), *map(self._ledger.of_attempt, stopping)]
 
     def _own_nodes(self, ordinal: int) -> list[int]:
         """Return the nodes on which an allocation has or waits for a place."""

@@ -743,3 +743,19 @@ def test_gang_member_may_be_nominated_for_the_place_of_another() -> None:
     assert world.settle(HOUR_MS) == []
     assert len(world.state.store.precedence.nominations()) == 2
     assert sorted(finish(world)) == ["web.0", "web.1"]
+
+
+def test_copy_that_will_inherit_from_its_siblings_does_not_count_as_down() -> None:
+    world = Cluster(spec(cpu=300, replicas=3, **RECREATE), spec("neighbour", 100))
+    world.submit(spec(cpu=450, release=2, replicas=2, **RECREATE))
+    world.submit(spec(cpu=500, release=3, replicas=2, **RECREATE))
+    finish(world)
+    assert live(world, "web") == 2
+
+
+def test_old_copy_that_has_failed_for_good_gets_no_shared_place() -> None:
+    world = Cluster(spec(cpu=300, replicas=3, restartPolicy="Never"))
+    world.submit(spec(cpu=300, replicas=2, nodeSelector={"disk": "ssd"}))
+    world.ends("default/web.0", BAD)
+    stop_all(world)
+    assert not world.state.store.placeholders.by_job
