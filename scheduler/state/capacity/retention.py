@@ -240,7 +240,7 @@ class Retention:
             place, count = places.plus(place, before.place), min(count, before.count)
         kept = self._own_part(job, added, place)
         rest = places.minus(place, kept)
-        if rest and (shares_rest or (not kept and expects_attempt(job, self._attempts, ordinal))):
+        if rest and (shares_rest or (not kept and self._expects_attempt(job, ordinal))):
             self._share(job, slot, rest, count, added.since_ms)
         if kept:
             self._put(self._new(job, ordinal, slot, kept, count, added.since_ms))
@@ -297,7 +297,10 @@ class Retention:
             return False  # the ordinal has passed to another node
         if row != NONE and self._attempts.is_live(row) and not self._attempts.is_abandoned(row):
             return self._attempts.stop_index[row] > 0 and job.wants(ordinal)
-        return expects_attempt(job, self._attempts, ordinal) and (job.is_pinned or self._starts_soon(job, placeholder))
+        return self._expects_attempt(job, ordinal) and (job.is_pinned or self._starts_soon(job, placeholder))
+
+    def _expects_attempt(self, job: JobRecord, ordinal: int) -> bool:
+        return expects_attempt(self._revisions.record(job, ordinal), self._attempts, ordinal)
 
     def _starts_soon(self, job: JobRecord, placeholder: Placeholder) -> bool:
         """Return whether an allocation waits neither for a delay, nor for siblings that may need its place."""
@@ -402,9 +405,9 @@ class Retention:
 
     def _is_coming(self, job: JobRecord, ordinal: int) -> bool:
         """Return whether a replica has a live attempt to replace, or expects a new one."""
-        row, successor = job.newest_row(ordinal), self._revisions.record(job, ordinal)
+        row = job.newest_row(ordinal)
         is_live = row != NONE and self._attempts.is_live(row)
-        return ordinal < job.replicas and (is_live or expects_attempt(successor, self._attempts, ordinal))
+        return ordinal < job.replicas and (is_live or self._expects_attempt(job, ordinal))
 
     def is_sufficient(self, job: JobRecord, ordinal: int, slot: int) -> bool:
         """Return whether an allocation's own placeholder on a node is all that it needs beyond a live attempt there."""

@@ -21,6 +21,7 @@ CPU_POLICY: Final = "skerry/cpu-policy"
 HARD: Final = "DoNotSchedule"
 Placement = tuple[str, str]
 """(job, node) of a placed attempt."""
+ANYWHERE: Final = ""
 File = Mapping[str, Any]
 
 
@@ -44,7 +45,8 @@ class AffinityModel(Struct, frozen=True):
     def violation(self, job: str, node: str, placed: Sequence[Placement], held: Sequence[Placement] = ()) -> str:
         """Return the rule that one more allocation of `job` on `node` would violate, or "" if there is none.
 
-        A `held` place may count for spread, as a pod that waits for its restart does in Kubernetes.
+        A `held` place may count for spread, as a pod that waits for its restart does in Kubernetes. The trace does not
+        say where a replacement's place is reserved, so its node is `ANYWHERE`.
         """
         if not self.has_node_affinity(job, node):
             return "the node does not match its node affinity"
@@ -86,6 +88,9 @@ class AffinityModel(Struct, frozen=True):
         per_domain = Counter({self.nodes[name][key]: 0 for name in counted})
         matching = [place for other, place in placed if place in counted and self._selects(rule, job, other)]
         per_domain.update(self.nodes[place][key] for place in matching)
+        for other, place in placed:
+            if place == ANYWHERE and per_domain and self._selects(rule, job, other):
+                per_domain[min(per_domain, key=per_domain.__getitem__)] += 1
         fewest = min(per_domain.values()) if len(per_domain) >= rule.get("minDomains", 1) else 0
         return per_domain[self.nodes[node][key]] + self._selects(rule, job, job) - fewest
 
@@ -148,10 +153,17 @@ def check_affinity(trace: Trace, model: AffinityModel) -> list[Failure]:
         if (do := event.text("do")) in ("bind", "release", "register", "removed"):
             attempt = (event.text("allocation"), event.number("epoch")) if event.k == "place" else ("", 0)
             changes.setdefault((event.number("index"), do, *attempt), event)
+    for event in trace.kind("roll", "job"):
+        is_recreate = event.k == "job" and event.has("revises") and "recreates" in event.mapping("rules")
+        if is_recreate or (event.k == "roll" and event.has("replaced")):
+            changes.setdefault((event.number("index"), "replace", event.text("job"), 0), event)
     placed: dict[tuple[str, int], Placement] = {}
     held: dict[str, Placement] = {}
     nodes = dict(model.nodes)
     for (index, do, allocation, epoch), event in sorted(changes.items(), key=lambda change: change[0][0]):
+        if do == "replace":
+            held |= dict.fromkeys(_replaced(event, placed), (event.text("job"), ANYWHERE))
+            continue
         job, node = allocation.rpartition(".")[0], event.text("node")
         if event.k == "node":
             if do == "removed":  # the node no longer belongs to any topology domain
@@ -170,3 +182,11 @@ def check_affinity(trace: Trace, model: AffinityModel) -> list[Failure]:
                 return [Failure("affinity-rules", detail, (event.ref,))]
             placed[allocation, epoch] = job, node
     return []
+
+
+def _replaced(event: Event, placed: Mapping[tuple[str, int], Placement]) -> list[str]:
+    """Return the allocations that a rollout's step, or the submission of a `Recreate`, stops."""
+    job = event.text("job")
+    if event.k == "roll":
+        return [f"{job}.{ordinal}" for ordinal in event.sequence("replaced")]
+    return [allocation for (allocation, _), (owner, _) in placed.items() if owner == job]

@@ -6,7 +6,6 @@ They count CPU and the quota of allocations, which are what simulated jobs compe
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from functools import partial
 from typing import Final
 
 from chaos.simulation.fuzz.oracles.timeline import CPU, Attempt, Cause, ClusterModel, File, Job, changed_fields
@@ -93,9 +92,9 @@ class Places:
             if event.text("do") != "register":  # a reboot is a restart like any other
                 self._forfeit(lambda attempt: attempt.node == event.text("node"))
         elif event.k == "job" and "recreates" in event.mapping("rules"):
-            # A copy whose node has no room for its replacement gets a place elsewhere, and then waits for its siblings.
-            job, free = self._model.jobs.get(event.text("job")), partial(_free_millicores, self._model)
-            self._forfeit(lambda old: old.job is job and old.release is None and _growth(old) > free(old.node))
+            # A copy on an overallocated node gets a place elsewhere, and then waits for its siblings.
+            job = self._model.jobs.get(event.text("job"))
+            self._forfeit(lambda old: old.job is job and _free_millicores(self._model, old.node) < 0)
         elif event.k == "keep" and (kept := self._model.attempt_of(event)):
             kept.is_charged = True
         elif event.k in ("place", "preempt") and event.text("job") in self._model.jobs:
@@ -108,6 +107,8 @@ class Places:
         elif event.text("do") == "release" and (attempt := self._model.attempt_of(event)):
             others = [other for other in job.attempts if other.allocation == allocation and other is not attempt]
             if all(other.epoch < attempt.epoch and other.release is not None for other in others):
+                if self._spare_quota(job.namespace) < 0:  # the quota was lowered, so there is none to keep
+                    self._forfeited.add(attempt)
                 self.vacated[allocation] = attempt
         elif event.text("do") == "bind":
             self._taken.pop(allocation, None)
@@ -119,6 +120,11 @@ class Places:
             for old in lost:
                 old.is_charged = False
 
+    def _spare_quota(self, namespace: str) -> float:
+        """Return the quota that is neither used nor held."""
+        held = sum(place.job.namespace == namespace and _is_held(place) for place in self.vacated.values())
+        return _free_quota(self._model, namespace) - held
+
     def _forfeit(self, select: Callable[[Attempt], bool]) -> None:
         self._forfeited.update(filter(select, (*self._model.live, *self.vacated.values())))
 
@@ -127,11 +133,11 @@ class Places:
         model, node, millicores = self._model, bind.text("node"), bind.mapping("requests").get(CPU, 0)
         if job.was_available:  # a merge adopts attempts that run already
             return
-        held_quota = sum(place.job.namespace == job.namespace and _is_held(place) for place in self.vacated.values())
+        is_quota_held = self._spare_quota(job.namespace) <= 0
         for place in self.vacated.values():
             # What a higher priority has taken is gone. Capacity that is freed later is not the inherited place.
             took_cpu = place.node == node and _free_millicores(model, node) - millicores < place.millicores
-            took_quota = place.job.namespace == job.namespace and _free_quota(model, job.namespace) <= held_quota
+            took_quota = place.job.namespace == job.namespace and is_quota_held
             took_other = place.node == node and bool(_exclusive_resources(place.bind) & _exclusive_resources(bind))
             if place.job.priority < job.priority and (took_cpu or took_quota or took_other):
                 self._forfeited.add(place)
