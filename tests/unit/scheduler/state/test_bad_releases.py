@@ -797,6 +797,17 @@ def test_rollout_waits_while_the_node_of_a_new_copy_is_silent(silence_ms: int | 
     assert command is not None or due_ms is not None
 
 
+@pytest.mark.parametrize(("silence_ms", "waits"), [(60_000, True), (500, False), (None, False)])
+def test_rollback_waits_while_the_node_of_the_unready_copy_is_silent(silence_ms: int | None, waits: bool) -> None:
+    cluster = Cluster(strategy=SURGE | {"auto_rollback": True})
+    cluster.release("bad")
+    cluster.settle(seconds=5)
+    overdue_ms = cluster.now_ms + 1_000 * (DEADLINE_S + 5)
+    command, due_ms = rollout_due(cluster.state.store, overdue_ms, silent_ms=lambda node: silence_ms)
+    assert (command is None) == waits
+    assert command is not None or due_ms is not None
+
+
 def test_time_on_a_node_that_is_then_lost_does_not_count_towards_a_rollback() -> None:
     cluster = Cluster(strategy=SURGE | {"auto_rollback": True})
     cluster.release("bad")
