@@ -88,9 +88,10 @@ class AffinityModel(Struct, frozen=True):
         per_domain = Counter({self.nodes[name][key]: 0 for name in counted})
         matching = [place for other, place in placed if place in counted and self._selects(rule, job, other)]
         per_domain.update(self.nodes[place][key] for place in matching)
+        elsewhere = [domain for domain in per_domain if domain != self.nodes[node][key]]
         for other, place in placed:
-            if place == ANYWHERE and per_domain and self._selects(rule, job, other):
-                per_domain[min(per_domain, key=per_domain.__getitem__)] += 1
+            if place == ANYWHERE and elsewhere and self._selects(rule, job, other):
+                per_domain[min(elsewhere, key=per_domain.__getitem__)] += 1
         fewest = min(per_domain.values()) if len(per_domain) >= rule.get("minDomains", 1) else 0
         return per_domain[self.nodes[node][key]] + self._selects(rule, job, job) - fewest
 

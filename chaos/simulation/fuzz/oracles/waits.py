@@ -68,6 +68,8 @@ class Places:
         self._model = model
         self.vacated: dict[str, Attempt] = {}
         """By allocation, the attempt that has ended and has no successor yet."""
+        self.left_behind: list[Attempt] = []
+        """The ended attempts whose successors went to other nodes. Their siblings may still get their places."""
         self.nominations: dict[str, tuple[Job, str]] = {}
         """By allocation, its job and the node on which it waits for victims."""
         self._forfeited: set[Attempt] = set()
@@ -116,7 +118,12 @@ class Places:
             lost = [
                 old for old in job.live if old.allocation == allocation and old.node in self._lost and old.is_charged
             ]
-            self._bind(job, event, self.vacated.pop(allocation, None) or next(iter(lost), None))
+            own = self.vacated.pop(allocation, None)
+            if own is not None and own.node != event.text("node"):
+                self.left_behind.append(own)
+            if not any(place.job is job and _is_held(place) for place in self.vacated.values()):
+                self.left_behind = [place for place in self.left_behind if place.job is not job]
+            self._bind(job, event, own or next(iter(lost), None))
             for old in lost:
                 old.is_charged = False
 
@@ -133,10 +140,11 @@ class Places:
         model, node, millicores = self._model, bind.text("node"), bind.mapping("requests").get(CPU, 0)
         if job.was_available:  # a merge adopts attempts that run already
             return
+        held_millicores = sum(one.millicores for one in self.vacated.values() if one.node == node and _is_held(one))
         is_quota_held = self._spare_quota(job.namespace) <= 0
         for place in self.vacated.values():
             # What a higher priority has taken is gone. Capacity that is freed later is not the inherited place.
-            took_cpu = place.node == node and _free_millicores(model, node) - millicores < place.millicores
+            took_cpu = place.node == node and _free_millicores(model, node) - millicores < held_millicores
             took_quota = place.job.namespace == job.namespace and is_quota_held
             took_other = place.node == node and bool(_exclusive_resources(place.bind) & _exclusive_resources(bind))
             if place.job.priority < job.priority and (took_cpu or took_quota or took_other):
@@ -334,7 +342,7 @@ class IdleCapacity:
         """Yield (holder, node, millicores) for the places and nominations that the job may have to leave alone."""
         claims = [
             (place.job, place.node, max(place.millicores, _millicores(place.job.file)))
-            for place in self._places.vacated.values()
+            for place in (*self._places.vacated.values(), *self._places.left_behind)
             if _is_held(place)
         ]
         claims += [(holder, node, _millicores(holder.file)) for holder, node in self._places.nominations.values()]
