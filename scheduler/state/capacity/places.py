@@ -57,6 +57,11 @@ def common(place: Place, other: Place) -> Place:
     return {key: min(amount, other[key]) for key, amount in place.items() if key in other}
 
 
+def union(place: Place, other: Place) -> Place:
+    """Return the smallest place that contains both."""
+    return plus(place, minus(other, place))
+
+
 def times(place: Place, count: int) -> Place:
     """Return a multiple of a place."""
     return place if count == 1 else {key: count * amount for key, amount in place.items() if count}

@@ -10,6 +10,7 @@ preempt for it. The reserved node is a guarantee, not a choice: a planner may st
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import cached_property
@@ -261,7 +262,10 @@ class _Search:
         """Return whether the quota allows the places that were found. If so, add it to them and to what was had."""
         job, placeholders = self._job, self._store.placeholders
         spare = places.plus(spare, placeholders.place_of(job, SHARED, NONE) if self._may_use_shared else NOTHING)
-        balance = placeholders.quota_balance(job, had, {name: -amount for name, amount in spare.items()})
+        # A placement may take what lower priorities hold, but a placeholder cannot.
+        held = Counter(placeholders.held_quota(job.namespace, below=job.spec.priority))
+        held.subtract(spare)
+        balance = placeholders.quota_balance(job, had, held)
         if self._store.namespaces.shortfalls(job.namespace, job.usage, max(1, len(found)), held=balance):
             return False
         found += [Charge(job, charge.ordinal, NONE, job.usage) for charge in found]

@@ -133,7 +133,9 @@ class Retention:
             lacking = places.minus(growth, placeholders.ledger.free_part(job, slot, growth))
             shared = placeholders.of(job, SHARED)[slot]
             placeholders.resize(shared, replace(shared, place=places.minus(shared.place, lacking)))
-        self._add(self._new(job, ordinal, slot, growth, _concurrency(job.spec), now_ms), shares_rest=True)
+        is_added = ordinal != SHARED and job.newest_row(ordinal) == NONE
+        count = ordinal if is_added else _concurrency(job.spec)
+        self._add(self._new(job, ordinal, slot, growth, count, now_ms), shares_rest=True)
 
     def is_shared_spoken_for(self, job: JobRecord) -> bool:
         """Return whether a replica that has its new revision but no place yet counts on shared placeholders."""
@@ -251,10 +253,11 @@ class Retention:
         if before is not None and before.version != job.version:
             placeholders.remove(before)
             place, count, before = places.plus(place, before.place), min(count, before.count), None
-        if before is None and slot != NONE and not self.suits(job, slot):
-            return
-        had = NOTHING if before is None else before.place
-        wanted = places.minus(self._shared_part(job, slot, places.plus(had, place)), had)
+        had = useful = NOTHING if before is None else before.place
+        for revision in self._sharing_revisions(job):
+            if had or slot == NONE or self.suits(revision, slot):
+                useful = places.union(useful, self._shared_part(revision, slot, places.plus(had, place)))
+        wanted = places.minus(useful, had)
         place = places.plus(had, placeholders.ledger.free_part(job, slot, wanted))
         if before is not None:
             placeholders.resize(before, self._new(job, SHARED, slot, place, min(count, before.count), now_ms))
@@ -263,6 +266,13 @@ class Retention:
         self.changed_jobs[job.number] = None
         if slot in self._holds.on:
             self._nodes.altered[slot] = None
+
+    def _sharing_revisions(self, job: JobRecord) -> list[JobRecord]:
+        """Return the revisions that shared places are for. While an update waits, the one before it may need them."""
+        runs, has_unplaced = job.rollout.revisions, job.progress.recreating or len(job.pending)
+        if not (runs and has_unplaced) or any(revision == job.revision_start for revision, _ in runs):
+            return [job]
+        return [job, self._jobs.revision_record(job, max(runs)[0] or job.revision_start)]
 
     def _shared_part(self, job: JobRecord, slot: int, place: Place) -> Place:
         count = _concurrency(job.spec)
@@ -284,7 +294,7 @@ class Retention:
 
     def _only_shares(self, job: JobRecord, ordinal: int) -> bool:
         """Return whether an allocation gets no placeholder of its own, because the job's shared ones serve better."""
-        # Shared places are cut to the current revision, and any one allocation may take them.
+        # Shared places are cut to the newest revisions, and any one allocation may take them.
         can_share = not (job.is_pinned or job.spec.gang) and self._revisions.of(job, ordinal) == job.revision_start
         # An update has counted a surplus copy as gone. Even if that returns as a surge, its place must repel nothing.
         would_repel = not job.is_replica(ordinal) and self._jobs.depends_on_workloads(job)
@@ -398,10 +408,20 @@ class Retention:
         ordinals = chain(job.pending.ready(), job.pending.in_backoff(), self._to_be_placed(job, may_stay), owners)
         count = cache(lambda: min(one.count for one in shared))
         return any(
-            not (may_stay and self.is_sufficient(job, ordinal, self._placeholders.slot_of(job, ordinal)))
+            not (may_stay and self._has_all_it_needs(job, ordinal))
             for ordinal in ordinals
             if self._is_coming(job, ordinal) and (job.newest_row(ordinal) != NONE or ordinal >= count())
         )
+
+    def _has_all_it_needs(self, job: JobRecord, ordinal: int) -> bool:
+        """Return whether an allocation's own place suffices, and so does its own quota if the job shares any."""
+        placeholders, row = self._placeholders, job.newest_row(ordinal)
+        if NONE in placeholders.of(job, SHARED):
+            used = self._attempts.usage(row) if row != NONE and self._attempts.is_live(row) else NOTHING
+            own = places.plus(placeholders.place_of(job, ordinal, NONE), used)
+            if places.minus(self._revisions.record(job, ordinal).usage, own):
+                return False
+        return self.is_sufficient(job, ordinal, placeholders.slot_of(job, ordinal))
 
     def _is_coming(self, job: JobRecord, ordinal: int) -> bool:
         """Return whether a replica has a live attempt to replace, or expects a new one."""

@@ -97,6 +97,9 @@ class Places:
             # A copy on an overallocated node gets a place elsewhere, and then waits for its siblings.
             job = self._model.jobs.get(event.text("job"))
             self._forfeit(lambda old: old.job is job and _free_millicores(self._model, old.node) < 0)
+        elif event.k == "namespace":  # an attempt that ended before there was a quota has kept none
+            if self._model.quotas.get(event.text("namespace")) is None:
+                self._forfeit(lambda old: old.job.namespace == event.text("namespace") and old.release is not None)
         elif event.k == "keep" and (kept := self._model.attempt_of(event)):
             kept.is_charged = True
         elif event.k in ("place", "preempt") and event.text("job") in self._model.jobs:

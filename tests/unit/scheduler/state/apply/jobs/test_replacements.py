@@ -759,3 +759,36 @@ def test_old_copy_that_has_failed_for_good_gets_no_shared_place() -> None:
     world.ends("default/web.0", BAD)
     stop_all(world)
     assert not world.state.store.placeholders.by_job
+
+
+@pytest.mark.parametrize("strategy", [{}, RECREATE], ids=["rolling", "recreate"])
+@pytest.mark.parametrize("first", ["default/web.0", "default/web.1"])
+def test_replacement_gets_the_quota_of_a_surplus_copy_on_another_node(strategy: dict[str, Any], first: str) -> None:
+    world = two_nodes(spec(cpu=400, replicas=2, **strategy), spec("later", 100), quota=800)
+    world.submit(spec(cpu=800, **strategy))
+    world.ends(first, STOPPED)
+    assert world.settle() + finish(world) == ["web.0"]
+
+
+def test_recreate_keeps_its_shared_places_while_the_next_update_waits() -> None:
+    world = two_nodes(spec(cpu=400, replicas=2, **RECREATE, **on("a1")), spec("neighbour", 900, **on("a2")))
+    world.submit(spec("later", 300))
+    world.submit(spec(cpu=800, release=2, **RECREATE, **on("a1")))
+    world.submit(spec(cpu=800, release=3, **RECREATE, **on("a2")))
+    assert finish(world) == ["web.0"]
+
+
+def test_quota_is_reserved_for_the_added_member_of_a_recreated_gang() -> None:
+    world = two_nodes(spec(cpu=400, **KINDS["gang-recreate"]), quota=900)
+    world.submit(spec(cpu=300, **KINDS["gang-recreate"] | {"replicas": 3}))
+    world.submit(spec("later", 100))
+    assert sorted(world.settle() + finish(world)) == ["web.0", "web.1", "web.2"]
+
+
+def test_update_does_not_count_on_quota_that_a_lower_priority_holds() -> None:
+    world = two_nodes(spec(cpu=400), spec("low", 400, priority=-1), quota=800)
+    world.ends("default/low.0", BAD)
+    world.submit(spec(cpu=800))
+    world.settle(20_000)
+    finish(world)
+    assert live(world, "web") == 1
