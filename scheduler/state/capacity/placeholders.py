@@ -315,6 +315,16 @@ class Placeholders:
                 balance.subtract(self.own_quota(job, ordinal))
         return balance
 
+    def free_part(self, job: JobRecord, slot: int, place: Place) -> Place:
+        """Return the part of a place, or of quota, that could be charged now. Lower priorities must give up quota."""
+        if slot != NONE:
+            return self.ledger.free_part(job, slot, place)
+        lower = self.held_quota(job.namespace, below=job.spec.priority)
+        used = places.minus(self._namespaces.usage.of(job.namespace), lower)
+        quota = self._namespaces.get(job.namespace).quota
+        excess = places.minus(places.plus(used, place), quota)
+        return places.minus(place, {name: amount for name, amount in excess.items() if name in quota})
+
     def has_quota(self, job: JobRecord, ordinals: Collection[int]) -> bool:
         """Return whether the quota allows these allocations to be placed together."""
         balance = self.quota_balance(job, ordinals)

@@ -201,12 +201,8 @@ class Ledger:
             self._volumes.hold(name, charge.job.allocation(charge.ordinal), amount)
 
     def free_part(self, job: JobRecord, slot: int, place: Place) -> Place:
-        """Return the part of a place that could be charged now."""
-        if slot == NONE:
-            quota, used = self._namespaces.get(job.namespace).quota, self._namespaces.usage.of(job.namespace)
-            free = {name: quota[name] - used.get(name, 0) if name in quota else place[name] for name in place}
-        else:
-            free = {key: self._free(job, slot, key, amount) for key, amount in place.items()}
+        """Return the part of a place that could be charged to a node now."""
+        free = {key: self._free(job, slot, key, amount) for key, amount in place.items()}
         return {key: min(amount, free[key]) for key, amount in place.items() if free[key] > 0}
 
     def _free(self, job: JobRecord, slot: int, key: str, wanted: int) -> int:

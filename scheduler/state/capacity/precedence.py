@@ -137,11 +137,11 @@ class Precedence:
             place = places.plus(place, self._placeholders.inherited_on(job, ordinal, slot))
         if place and slot in self._holds.on and not self._jobs.pending_system:
             with self._placeholders.ledger.suspended(slot):
-                place = places.plus(place, self._unclaimed(job, slot))
+                place = places.plus(place, self._unclaimed(job, ordinals, slot))
         return places.fit_count(place, job, job.wanted)
 
-    def _unclaimed(self, job: JobRecord, slot: int) -> Amounts:
-        """Return the amounts that are free on a node, and that no other job will need once its victims have exited."""
+    def _unclaimed(self, job: JobRecord, ordinals: Collection[int], slot: int) -> Amounts:
+        """Return the amounts that are free on a node, and that others will not need once their victims have exited."""
         attempts, capacities, victims = self._attempts, self._nodes.capacities, []
         for row in self._nodes.rows[slot]:
             is_updated = attempts.version[row] < self._jobs.by_number[attempts.job[row]].revision_start
@@ -149,7 +149,8 @@ class Precedence:
                 victims.append(row)
         later = FreeCapacity(self._nodes, attempts, slot, victims)
         for holder, hold in self._holds.on_node(slot, ALL_KINDS):
-            later.take([self.claim_of(holder)] * (0 if holder.number == job.number else hold.count))
+            is_own = holder.number == job.number and (hold.kind not in NOMINATED or hold.ordinal in ordinals)
+            later.take([self.claim_of(holder)] * (0 if is_own else hold.count))
         taken = map(max, capacities.allocated[slot], later.used)
         amounts = zip(capacities.resources, capacities.allocatable[slot], taken, strict=True)
         return {name: total - used for name, total, used in amounts if total > used}

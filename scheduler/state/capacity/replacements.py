@@ -10,7 +10,6 @@ preempt for it. The reserved node is a guarantee, not a choice: a planner may st
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import cached_property
@@ -25,6 +24,7 @@ from scheduler.engine import filters
 from scheduler.engine.rules.selectors import Int64s, Mask
 from scheduler.model.commands import Placement
 from scheduler.model.containers.task import has_local_volumes
+from scheduler.model.types import GANG_MAX
 from scheduler.state.apply.placement.checks import check_node_rules
 from scheduler.state.capacity import places
 from scheduler.state.capacity.holds import NOMINATED
@@ -107,10 +107,11 @@ def _find_all(store: StateStore, job: JobRecord, search: _Search, chosen: Int64s
     needs_place = chosen if job.spec.gang or job.is_system else chosen[job.newest[chosen] != NONE]
     examined = (needs_place if len(needs_place) <= STEP_MAX else rest).tolist()
     if len(examined) > TOGETHER_MAX:
-        growth = _growth_by_node(store, job) if _changes_only_amounts(store, job) else None
+        growth = _growth_by_node(store, job, len(needs_place)) if _changes_only_amounts(store, job) else None
     else:
         growth = search.growth if search.add_at_once(examined) else None
-    return Found(chosen[:0], examined[:STEP_MAX]) if growth is None else Found(chosen, [], growth)
+    # All members of a gang must be queued, or those that the update adds would be wanted at once.
+    return Found(chosen[:0], examined[:GANG_MAX]) if growth is None else Found(chosen, [], growth)
 
 
 def is_too_large(job: JobRecord) -> bool:
@@ -131,11 +132,13 @@ def _changes_only_amounts(store: StateStore, job: JobRecord) -> bool:
     return all(other_needs(store.jobs.revision_record(job, one)) == other_needs(job) for one in revisions)
 
 
-def _growth_by_node(store: StateStore, job: JobRecord) -> list[Charge] | None:
-    """Return the amounts and the quota that all running copies need in addition, or None if too few are free."""
+def _growth_by_node(store: StateStore, job: JobRecord, count: int) -> list[Charge] | None:
+    """Return the amounts and the quota that `count` copies need beyond the live ones, or None if too few are free."""
     view, attempts, rows = cluster_view(store, ()), store.attempts, job.newest[job.newest != NONE]
     rows = rows[attempts.awaited(rows)]
-    count, need = int((attempts.ordinal.gather(rows) < job.replicas).sum()), np.array(store.nodes.vector(job.need))
+    if not (job.spec.gang or store.placeholders.has(job)):  # the other copies are down anyway
+        count = int((attempts.ordinal.gather(rows) < job.replicas).sum())
+    need = np.array(store.nodes.vector(job.need))
     had, slots = np.zeros_like(view.used), attempts.node.gather(rows)
     np.add.at(had.T, slots, attempts.vectors(rows, view.resources).T)
     left, copies = np.subtract(view.capacity, view.used) + had, np.bincount(slots, minlength=len(view))
@@ -216,7 +219,8 @@ class _Search:
         self._now_ms = now_ms
         self._failures = 0
         self._last_found = NONE
-        self._may_use_shared = not store.retention.is_shared_spoken_for(job)
+        # `Recreate` looks for all places at once, so nothing can be counted twice.
+        self._may_use_shared = not (job.spec.update.is_rolling and store.retention.is_shared_spoken_for(job))
 
     @contextmanager
     def begin(self) -> Iterator[None]:
@@ -238,7 +242,7 @@ class _Search:
         for ordinal in filterfalse(job.wants, placeholders.owners(job)):
             spare += [placeholders.charge_of(one) for one in placeholders.of(job, ordinal).values() if one.is_charged]
         with self.begin():
-            return self.add(ordinals, spare)
+            return self.add(ordinals, spare if self._may_use_shared else ())
 
     def add(self, ordinals: Sequence[int], spare: Sequence[Charge] = ()) -> bool:
         """Find places for copies that stop together. They may also count on the `spare` places and quota."""
@@ -262,10 +266,7 @@ class _Search:
         """Return whether the quota allows the places that were found. If so, add it to them and to what was had."""
         job, placeholders = self._job, self._store.placeholders
         spare = places.plus(spare, placeholders.place_of(job, SHARED, NONE) if self._may_use_shared else NOTHING)
-        # A placement may take what lower priorities hold, but a placeholder cannot.
-        held = Counter(placeholders.held_quota(job.namespace, below=job.spec.priority))
-        held.subtract(spare)
-        balance = placeholders.quota_balance(job, had, held)
+        balance = placeholders.quota_balance(job, had, {name: -amount for name, amount in spare.items()})
         if self._store.namespaces.shortfalls(job.namespace, job.usage, max(1, len(found)), held=balance):
             return False
         found += [Charge(job, charge.ordinal, NONE, job.usage) for charge in found]

@@ -130,7 +130,7 @@ class Retention:
             if left.is_charged:
                 self._add(replace(left, ordinal=SHARED))
         if slot in placeholders.of(job, SHARED):
-            lacking = places.minus(growth, placeholders.ledger.free_part(job, slot, growth))
+            lacking = places.minus(growth, placeholders.free_part(job, slot, growth))
             shared = placeholders.of(job, SHARED)[slot]
             placeholders.resize(shared, replace(shared, place=places.minus(shared.place, lacking)))
         is_added = ordinal != SHARED and job.newest_row(ordinal) == NONE
@@ -138,15 +138,11 @@ class Retention:
         self._add(self._new(job, ordinal, slot, growth, count, now_ms), shares_rest=True)
 
     def is_shared_spoken_for(self, job: JobRecord) -> bool:
-        """Return whether a replica that has its new revision but no place yet counts on shared placeholders."""
-        if not self._placeholders.of(job, SHARED):
-            return False
+        """Return whether a replica that has a later revision but no place yet may count on what its siblings leave."""
         ordinals = job.ordinals[: job.desired]
-        ordinals = ordinals[
-            (job.newest[ordinals] != NONE) & (self._revisions.of_many(job, ordinals) == job.revision_start)
-        ]
-        waiting = ordinals[self._attempts.version.gather(job.newest[ordinals]) < job.revision_start].tolist()
-        return not all(self.is_sufficient(job, one, self._placeholders.slot_of(job, one)) for one in waiting)
+        ordinals = ordinals[job.newest[ordinals] != NONE]
+        is_waiting = self._attempts.version.gather(job.newest[ordinals]) < self._revisions.of_many(job, ordinals)
+        return not all(self._has_all_it_needs(job, ordinal) for ordinal in ordinals[is_waiting].tolist())
 
     # When an attempt is placed
 
@@ -212,7 +208,7 @@ class Retention:
         if not self._placeholders.any_below(job.spec.priority):
             return []
         needed = places.requested(job, ordinal)
-        is_free = self._placeholders.ledger.free_part(job, slot, needed) == needed
+        is_free = self._placeholders.free_part(job, slot, needed) == needed
         if is_free and FreeCapacity(self._nodes, self._attempts, slot).check(job) is None:
             return []
         on_node = self._placeholders.on.get(slot, {}).values()
@@ -258,7 +254,7 @@ class Retention:
             if had or slot == NONE or self.suits(revision, slot):
                 useful = places.union(useful, self._shared_part(revision, slot, places.plus(had, place)))
         wanted = places.minus(useful, had)
-        place = places.plus(had, placeholders.ledger.free_part(job, slot, wanted))
+        place = places.plus(had, placeholders.free_part(job, slot, wanted))
         if before is not None:
             placeholders.resize(before, self._new(job, SHARED, slot, place, min(count, before.count), now_ms))
         elif place:
@@ -321,7 +317,7 @@ class Retention:
     def _put(self, placeholder: Placeholder) -> None:
         """Store a placeholder, and charge it if it may be. If that is not certain, `settle` decides."""
         job, slot = self._revisions.record(self._jobs.by_number[placeholder.job], placeholder.ordinal), placeholder.slot
-        fits = self._placeholders.ledger.free_part(job, slot, placeholder.place) == placeholder.place
+        fits = self._placeholders.free_part(job, slot, placeholder.place) == placeholder.place
         if placeholder.ordinal == SHARED or (slot == NONE and not fits):  # any part of it is of use
             self._share(job.stored, slot, placeholder.place, placeholder.count, placeholder.since_ms)
             return
@@ -453,7 +449,8 @@ class Retention:
         is_outdated = (attempts.version.gather(rows) < job.revision_start) & job.rollout.is_active
         is_replaced = is_outdated | (attempts.stop_index.gather(rows) > 0) | np.isin(slots, list(self._nodes.draining))
         ordinals, rows, slots = ordinals[is_replaced], rows[is_replaced], slots[is_replaced]
-        is_open = self._nodes.table.columns["ready"].gather(slots) > 0
+        ready = self._nodes.capacities.ready
+        is_open = np.isin(slots, [slot for slot in np.unique(slots).tolist() if ready[slot] and self.suits(job, slot)])
         yield from ordinals[~(may_stay & is_open & self._placeholders.ledger.suffice(rows, job))].tolist()
 
     def _refit(self, slot: int) -> None:

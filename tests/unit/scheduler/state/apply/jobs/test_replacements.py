@@ -785,10 +785,91 @@ def test_quota_is_reserved_for_the_added_member_of_a_recreated_gang() -> None:
     assert sorted(world.settle() + finish(world)) == ["web.0", "web.1", "web.2"]
 
 
-def test_update_does_not_count_on_quota_that_a_lower_priority_holds() -> None:
+def test_update_takes_the_quota_that_a_lower_priority_holds() -> None:
     world = two_nodes(spec(cpu=400), spec("low", 400, priority=-1), quota=800)
     world.ends("default/low.0", BAD)
     world.submit(spec(cpu=800))
-    world.settle(20_000)
+    assert world.settle(20_000) + finish(world) == ["web.0"]
+
+
+def test_waiting_replacements_are_not_nominated_for_the_same_capacity() -> None:
+    fields = {"replicas": 2, "strategy": {"rollingUpdate": {"maxUnavailable": 2}}}
+    world = Cluster(spec(cpu=400, **fields), spec("neighbour", 200))
+    world.submit(spec(cpu=600, **fields))
+    world.stop("neighbour")
+    stop_all(world)
+    world.schedule()
+    assert not world.planner.plan(world.now_ms).placements
+
+
+def test_large_gang_keeps_its_size_while_its_update_waits(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(replacements, "STEP_MAX", 2)
+    world = Cluster(spec(**KINDS["gang-recreate"] | {"replicas": 1}))
+    world.submit(spec(cpu=300, **KINDS["gang-recreate"] | {"replicas": 4}))
+    world.ends("default/web.0", BAD)
+    assert finish(world) == ["web.0"]
+
+
+def test_two_steps_do_not_count_on_the_same_surplus_copy() -> None:
+    strategy = {"strategy": {"rollingUpdate": {"maxUnavailable": 2}}}
+    world = two_nodes(spec(cpu=400, replicas=4, **strategy))
+    world.submit(spec(cpu=400, replicas=3, **strategy, **on("a2")))
+    world.ends("default/web.1", STOPPED)
+    for _ in range(2):
+        world.settle(20_000)
     finish(world)
-    assert live(world, "web") == 1
+    assert live(world, "web") == 3
+
+
+def test_large_recreate_waits_for_the_copies_that_are_restarting(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(replacements, "TOGETHER_MAX", 2)
+    world = Cluster(spec(cpu=200, replicas=4, **RECREATE))
+    world.submit(spec(cpu=260, replicas=4, **RECREATE))
+    world.ends("default/web.3", BAD)
+    finish(world)
+    assert live(world, "web") == 4
+
+
+def test_large_job_reserves_the_node_that_it_moves_to(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(retention, "OWNERS_MAX", 0)
+    world = two_nodes(spec(**on("a1")))
+    world.submit(spec(**on("a2")))
+    world.submit(spec("later", **on("a2")))
+    assert world.settle() + finish(world) == ["web.0"]
+
+
+def _submit_random(world: Cluster, rng: Random, release: int, fields: dict[str, Any]) -> None:
+    traits = rng.choice([{}, {}, {}, PORT, on("a1"), on("a2")])
+    world.submit(spec(cpu=rng.choice([100, 200, 300, 400, 600, 900]), release=release, **fields, **traits))
+
+
+@pytest.mark.parametrize("seed", seeds(5000, in_ci=60))
+def test_no_service_loses_a_copy_to_an_update_and_other_events(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    rng = Random(seed)
+    if rng.random() < 0.4:
+        monkeypatch.setattr(retention, "OWNERS_MAX", 1)
+        monkeypatch.setattr(replacements, "STEP_MAX", 2)
+        monkeypatch.setattr(replacements, "TOGETHER_MAX", 2)
+    world, kind = two_nodes(quota=rng.choice([0, 1200, 1600, 4000])), rng.choice(SERVICES)
+    before, after = (KINDS[kind] | {"kind": "service", "replicas": rng.randint(1, 4)} for _ in range(2))
+    world.submit(spec(cpu=rng.choice([100, 200, 300]), **before))
+    finish(world)
+    _submit_random(world, rng, 2, after)
+    for step in range(3, 7):
+        event, store = rng.choice(["later job", "update", "exit", "crash", "pass"]), world.state.store
+        running = [row for rows in store.nodes.rows for row in rows if not store.attempts.stop_index[row]]
+        if event == "later job":
+            world.submit(
+                spec(f"later{step}", rng.choice([10, 100, 300, 500]), replicas=3, priority=rng.choice([0, -1]))
+            )
+            world.settle()
+        elif event == "update":
+            _submit_random(world, rng, step, after)
+        elif event == "exit" and stopping(world):
+            world.ends(rng.choice(stopping(world)), STOPPED)
+        elif event == "crash" and running:
+            world.ends(store.allocation_of(rng.choice(running)), BAD)
+        assert not check_placeholders(world.state.store)
+    for _ in range(3):
+        finish(world)
+    assert live(world, "web") >= min(before["replicas"], after["replicas"])
