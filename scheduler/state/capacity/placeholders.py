@@ -47,7 +47,7 @@ class Placeholder(Struct, frozen=True, gc=False, array_like=True):
     """The node, or `NONE` for quota."""
     job: int
     ordinal: int
-    place: Place
+    place: dict[str, int]
     priority: int
     version: int
     """The version of the job to whose needs it was last cut."""

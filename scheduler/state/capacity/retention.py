@@ -232,7 +232,8 @@ class Retention:
         if ordinal == SHARED:
             self._share(job, slot, added.place, added.count, added.since_ms)
             return
-        place, count = added.place, added.count
+        place: Place = added.place
+        count = added.count
         if slot in self._placeholders.of(job, ordinal):
             before = self._pop(job, ordinal, slot)
             place, count = places.plus(place, before.place), min(count, before.count)
