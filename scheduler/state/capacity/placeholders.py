@@ -54,7 +54,7 @@ class Placeholder(Struct, frozen=True, gc=False, array_like=True):
     count: int
     """The fewest allocations that the job has run at once since it had the place. Further ones were added."""
     since_ms: int
-    """The Unix time at which it last grew, or its job got a new revision."""
+    """The Unix time at which it last changed, or its job got a new revision."""
     is_charged: bool = True
     """False while an allocation that can run nowhere else waits to get its own place back."""
 
