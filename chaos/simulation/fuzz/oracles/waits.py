@@ -100,6 +100,8 @@ class Places:
         elif event.k == "namespace":  # an attempt that ended before there was a quota has kept none
             if self._model.quotas.get(event.text("namespace")) is None:
                 self._forfeit(lambda old: old.job.namespace == event.text("namespace") and old.release is not None)
+        elif event.k == "pool":  # with less overcommit, a held place may no longer exist
+            self._forfeit(lambda old: old.release is not None)
         elif event.k == "keep" and (kept := self._model.attempt_of(event)):
             kept.is_charged = True
         elif event.k in ("place", "preempt") and event.text("job") in self._model.jobs:
