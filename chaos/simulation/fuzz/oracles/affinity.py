@@ -154,17 +154,15 @@ def check_affinity(trace: Trace, model: AffinityModel) -> list[Failure]:
         if (do := event.text("do")) in ("bind", "release", "register", "removed"):
             attempt = (event.text("allocation"), event.number("epoch")) if event.k == "place" else ("", 0)
             changes.setdefault((event.number("index"), do, *attempt), event)
-    for event in trace.kind("roll", "job"):
-        is_recreate = event.k == "job" and event.has("revises") and "recreates" in event.mapping("rules")
-        if is_recreate or (event.k == "roll" and event.has("replaced")):
-            changes.setdefault((event.number("index"), "replace", event.text("job"), 0), event)
+    steps = _update_steps(trace)
     placed: dict[tuple[str, int], Placement] = {}
     held: dict[str, Placement] = {}
     nodes = dict(model.nodes)
     for (index, do, allocation, epoch), event in sorted(changes.items(), key=lambda change: change[0][0]):
-        if do == "replace":
-            held |= dict.fromkeys(_replaced(event, placed), (event.text("job"), ANYWHERE))
-            continue
+        while steps and steps[-1][0] <= index:
+            _, updated, names = steps.pop()
+            recreated = (name for (name, _), (owner, _) in placed.items() if owner == updated)
+            held |= dict.fromkeys(names or recreated, (updated, ANYWHERE))
         job, node = allocation.rpartition(".")[0], event.text("node")
         if event.k == "node":
             if do == "removed":  # the node no longer belongs to any topology domain
@@ -185,9 +183,13 @@ def check_affinity(trace: Trace, model: AffinityModel) -> list[Failure]:
     return []
 
 
-def _replaced(event: Event, placed: Mapping[tuple[str, int], Placement]) -> list[str]:
-    """Return the allocations that a rollout's step, or the submission of a `Recreate`, stops."""
-    job = event.text("job")
-    if event.k == "roll":
-        return [f"{job}.{ordinal}" for ordinal in event.sequence("replaced")]
-    return [allocation for (allocation, _), (owner, _) in placed.items() if owner == job]
+def _update_steps(trace: Trace) -> list[tuple[int, str, tuple[str, ...]]]:
+    """Return (index, job, replaced allocations) for each step of an update, latest first. A `Recreate` names none."""
+    steps = set()
+    for step in trace.kind("roll"):
+        if names := tuple(f"{step.text('job')}.{ordinal}" for ordinal in step.sequence("replaced")):
+            steps.add((step.number("index"), step.text("job"), names))
+    for submission in trace.kind("job"):
+        if submission.has("revises") and "recreates" in submission.mapping("rules"):
+            steps.add((submission.number("index"), submission.text("job"), ()))
+    return sorted(steps, reverse=True)

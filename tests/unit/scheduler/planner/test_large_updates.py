@@ -22,15 +22,15 @@ def low_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(placeholders, "LENT_MAX", 8)
 
 
-def updated(replicas: dict[str, int], spare_millicores: int = 0) -> SchedulerWorld:
+def updated(replicas: dict[str, int], spare_millicores: int = 0, **fields: Any) -> SchedulerWorld:
     """Return a cluster whose jobs have been updated, and whose old attempts have all exited."""
     nodes = [f"a{number}" for number in range(sum(replicas.values()) // PER_NODE)]
     world = SchedulerWorld(*nodes, cpu=100 * PER_NODE + spare_millicores)
     for name, count in replicas.items():
-        world.submit(job(name, replicas=count))
+        world.submit(job(name, replicas=count, **fields))
         place_all(world)
     for name, count in replicas.items():
-        world.submit(job(name, replicas=count, env=UPDATE))
+        world.submit(job(name, replicas=count, env=UPDATE, **fields))
         for ordinal in range(count):
             world.ends(f"default/{name}.{ordinal}", STOPPED)
     return world
@@ -95,8 +95,8 @@ def test_other_jobs_get_their_turn(priority: int, overtaken_max: int) -> None:
     assert place_all(world).index("other") <= overtaken_max
 
 
-def test_growth_does_not_overtake_a_namespace_with_a_lower_share() -> None:
-    world = updated({"web": 40}, spare_millicores=400)
+def test_unreserved_growth_does_not_overtake_a_namespace_with_a_lower_share() -> None:
+    world = updated({"web": 40}, spare_millicores=400, kind="batch")
     world.submit(job("other", namespace="team", replicas=6))
-    world.submit(job(replicas=40, cpu_millicores=200))
+    world.submit(job(replicas=40, cpu_millicores=200, kind="batch"))
     assert place_all(world).count("team/other") == 6
