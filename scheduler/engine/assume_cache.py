@@ -34,16 +34,13 @@ class AssumedWorkloads:
     """A planner's assumed allocations, counted by topology domain.
 
     Apply shares the `WorkloadIndex` with the planner and must not see assumed allocations. So they are counted here and
-    added to the index's answers only during a scheduling cycle.
-
-    Args:
-        workloads: The committed workloads.
-        counts: Job -> node slot -> assumed allocations. The owner calls `record_change` after each update.
+    added to the index's answers only during a scheduling cycle. `workloads` are the committed ones.
     """
 
-    def __init__(self, workloads: WorkloadIndex, counts: Mapping[str, Mapping[int, int]]) -> None:
+    def __init__(self, workloads: WorkloadIndex) -> None:
         self._workloads = workloads
-        self._counts = counts
+        self._counts: dict[str, dict[int, int]] = {}
+        """Group -> node slot -> assumed allocations."""
         self._sums: dict[DomainCounter, Int64s] = {}
         """Sums by domain for each counter that was requested."""
         self._generation = workloads.generation
@@ -51,8 +48,9 @@ class AssumedWorkloads:
         """The groups of the jobs that were planned at submission, which the index did not have then."""
 
     def record_change(self, assumption: Assumption, number: int) -> None:
-        """Update the sums after `counts` changed by `number` for an assumption's job and node."""
-        job, slot = assumption.job, assumption.slot
+        """Count an assumption, or remove it if `number` is -1."""
+        job, slot = assumption.group, assumption.slot
+        _add_count(self._counts, job, slot, number)
         if job in self._new_groups:
             # The index cannot say which sums count this job: by now it may have another job of the same name.
             self._sums.clear()
@@ -96,6 +94,24 @@ class Assumption(Struct, frozen=True):
     job: str
     request: PlacementRequest
     slot: int
+
+    @property
+    def group(self) -> str:
+        """The group in which it counts for affinity and spread. It has none if it has no job."""
+        return self.job and (self.request.incoming.group or self.job)
+
+
+def _add_count(by_job: dict[str, dict[int, int]], job: str, slot: int, number: int) -> None:
+    """Add to a job's count on a node, and drop the entries that become empty."""
+    counts = by_job.get(job)
+    if counts is None:
+        counts = by_job[job] = {}
+    if count := counts.get(slot, 0) + number:
+        counts[slot] = count
+    else:
+        del counts[slot]
+        if not counts:
+            del by_job[job]
 
 
 class AssumeCache:
@@ -150,7 +166,7 @@ class AssumeCache:
         self._assumed_amounts: dict[int, tuple[int, ...]] = {}
         """The assumed part of `_used`, by node."""
         self._peers: dict[str, dict[int, int]] = {}
-        self._assumed = None if view.workloads is None else AssumedWorkloads(view.workloads, self._peers)
+        self._assumed = None if view.workloads is None else AssumedWorkloads(view.workloads)
 
     @property
     def state_version(self) -> int:
@@ -324,16 +340,7 @@ class AssumeCache:
             held = self._assumed_amounts[slot] = tuple(map(add if sign > 0 else sub, held, request.need))
             if not any(held):
                 del self._assumed_amounts[slot]
-        peers = self._peers.get(job)
-        if peers is None:
-            peers = self._peers[job] = {}
-        count = peers.get(slot, 0) + sign
-        if count:
-            peers[slot] = count
-        else:
-            del peers[slot]
-            if not peers:
-                del self._peers[job]
+        _add_count(self._peers, job, slot, sign)
         if request.gpu_thousandths or (request.exclusive_cpus and (self.view.cpus or self._on_hardware)):
             self._track_hardware(assumption, sign)
         if request.gpu_thousandths:

@@ -242,7 +242,7 @@ class NodePicker:
         if self._withheld and view.workloads is not None and (rules.pod_affinity.required or rules.spread):
             with ExitStack() as away:
                 for assumption in self._withheld:
-                    away.enter_context(view.workloads.without(assumption.job, assumption.slot))
+                    away.enter_context(view.workloads.without(assumption.group, assumption.slot))
                 domain_filters = [*domain_filters, *self._evaluate_rules()]
         return [*self._within, *domain_filters]
 

@@ -57,6 +57,7 @@ from scheduler.planner import gang
 from scheduler.state import views
 from scheduler.state.apply.jobs.dependencies import describe_awaited
 from scheduler.state.apply.jobs.deployment import without_places
+from scheduler.state.apply.jobs.system_jobs import excluded_nodes, open_nodes
 from scheduler.state.capacity.replacements import is_too_large
 from scheduler.state.cluster_state import ClusterState
 from scheduler.state.tables.allocations import NONE
@@ -137,7 +138,7 @@ def _explain(state: ClusterState, record: JobRecord, now_ms: int, absent: Sequen
     ordinal = _ordinal_to_explain(record)
     if not len(record.pending) and (waiting := without_places(state.store, record, now_ms)):
         ordinal = waiting[0]  # its replacement is what cannot be placed
-    else:
+    elif not (record.is_system and state.store.revisions.planned(record, ordinal or 0).replaces):
         record = state.store.revisions.record(record, ordinal or 0)
     placeholders = state.store.placeholders
     own = record.pending.ordinals() if record.spec.gang else [ordinal or 0]
@@ -163,7 +164,7 @@ def _explain_allocation(
     view, request = _without_attempt(state, state.cluster_view(absent, now_ms=now_ms), request, row)
     if ordinal is not None and ordinal in record.pending:  # the attempt is on a lost node, and its replacement waits
         view = _without_holds(state, view, record, ordinal, now_ms)
-    with state.store.jobs.workloads.without(record.id, state.store.attempts.node[row]):
+    with state.store.jobs.workloads.without(state.store.group_of(row), state.store.attempts.node[row]):
         return _build_explanation(state, record, ordinal, view, request, now_ms)
 
 
@@ -278,6 +279,8 @@ def describe_waiting_replacements(state: ClusterState, job: JobRecord, now_ms: i
         ordinals = [] if job.quarantine else without_places(state.store, job, now_ms)
         if not ordinals:
             return ""
+        if job.is_system and excluded_nodes(state.store, job) and list(open_nodes(state.store, job)):
+            return "the rollout leaves the old nodes once one that the new revision selects has room"
         names = ", ".join(map(job.allocation, ordinals[:ALLOCATIONS_NAMED]))
         more = f" and {len(ordinals) - ALLOCATIONS_NAMED} more" if len(ordinals) > ALLOCATIONS_NAMED else ""
         # If the copies stop together, one may wait only because of another.
@@ -305,7 +308,7 @@ def _remedies_in_place(state: ClusterState, job: JobRecord, row: int) -> str:
     with ExitStack() as without_attempts:
         for other in old:
             view, request = _without_attempt(state, view, request, other)
-            without_attempts.enter_context(store.jobs.workloads.without(job.id, slot))
+            without_attempts.enter_context(store.jobs.workloads.without(store.group_of(other), slot))
             freed.subtract(attempts.usage(other))
         if quota := over_quota(store.namespaces, job.namespace, job.usage, count, held=freed):
             return f"apart from the copies to replace, {quota.reason}; run {quota.change}"

@@ -661,6 +661,10 @@ class ResolvedJob(Struct, frozen=True, gc=False, array_like=True):
         batch = replace(self.batch, parallelism=None, job_timeout_seconds=None)
         return replace(self, batch=batch, **_SETTINGS)
 
+    def is_grouped_with(self, other: ResolvedJob) -> bool:
+        """Return whether the affinity and spread rules of other workloads cannot tell two revisions apart."""
+        return (self.rules.labels, self.rules.pod_affinity) == (other.rules.labels, other.rules.pod_affinity)
+
     def with_settings_of(self, other: ResolvedJob) -> ResolvedJob:
         """Return this revision of a service or system job, with the fields of `other` that change in place."""
         return replace(self, **{name: getattr(other, name) for name in _SETTINGS})

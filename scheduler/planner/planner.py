@@ -359,7 +359,7 @@ class SchedulingCycle:
             usable &= filters.volumes_mask(self.table.view, self._node_rule(job, nomination.ordinal))
         # The nomination is hidden from affinity rather than lifted: that would reorder the GPUs and CPUs of its node.
         others = [assumption for assumption in self._withheld if assumption is not nomination]
-        with store.jobs.workloads.without(nomination.job, nomination.slot):
+        with store.jobs.workloads.without(nomination.group, nomination.slot):
             picker = NodePicker(self.table, job.id, request, [gang.only(self.table, usable)], others)
             penalties = self._penalties(job, nomination.ordinal)
             slot = picker.least_penalized(key[0], penalties, self._state.excluded_nodes(job))

@@ -26,7 +26,7 @@ from scheduler.engine import filters, scores
 from scheduler.engine.constraints import has_workload_rules
 from scheduler.engine.inputs import ClusterView, PlacementRequest
 from scheduler.engine.rules import gpus
-from scheduler.engine.rules.domain_counts import DomainFilter, combined_mask
+from scheduler.engine.rules.domain_counts import EARLIER, DomainFilter, combined_mask
 from scheduler.engine.rules.numa import Hardware, Need
 from scheduler.engine.rules.selectors import Int64s, Mask
 from scheduler.engine.score_table import ScoreTable
@@ -59,6 +59,8 @@ class RunningWorkload(Struct, frozen=True):
     priority: int
     started: int = 0
     """The start time. Among equal priorities, later ones are preempted first."""
+    group: str = ""
+    """Its group in the `WorkloadIndex`."""
 
 
 class Budget(Struct, frozen=True):
@@ -354,7 +356,7 @@ class CapacityTrial:
         self._left = list(map(add, self._left, taken.amounts))
         self._release_hardware(taken, 1)
         if self._constraints is not None:
-            self._constraints.remove(self._constraints.running[position].name)
+            self._constraints.remove(self._constraints.running[position].group)
 
     def restore(self, position: int) -> None:
         """Restore a workload."""
@@ -362,7 +364,7 @@ class CapacityTrial:
         self._left = list(map(sub, self._left, taken.amounts))
         self._release_hardware(taken, -1)
         if self._constraints is not None:
-            self._constraints.remove(self._constraints.running[position].name, -1)
+            self._constraints.remove(self._constraints.running[position].group, -1)
 
     def _release_hardware(self, taken: AttemptUsage, sign: int) -> None:
         if self._hardware is not None:
@@ -489,15 +491,15 @@ class _VictimSearch:
                 ending.append(row)
                 left = list(map(add, left, self._usage_of(row).amounts))
                 if constraints is not None:
-                    constraints.remove(store.job_of(row).id)
+                    constraints.remove(store.group_of(row))
             elif priority < self._priority:
                 job = store.job_of(row)
                 lower.append(len(self._rows))
                 self._rows.append(row)
                 self._taken.append(self._usage_of(row))
-                self.running.append(
-                    RunningWorkload(job.id, job.namespace, {JOB_LABEL: job.name}, priority, attempts.placed_ms[row])
-                )
+                labels, placed_ms = {JOB_LABEL: job.name}, attempts.placed_ms[row]
+                group = job.group_of(attempts.ordinal[row])
+                self.running.append(RunningWorkload(job.id, job.namespace, labels, priority, placed_ms, group))
         trial = CapacityTrial(left, self._need, self._hardware_trial(slot), self._taken, constraints)
         if limit > 1:
             for position in lower:
@@ -547,7 +549,7 @@ class _VictimSearch:
         leave = [*self.leaving(candidate), *self._stopping, *(row for row in nominated if attempts.stop_index[row])]
         with store.jobs.workloads.assuming(None), ExitStack() as gone:
             for row in dict.fromkeys(leave):
-                gone.enter_context(store.jobs.workloads.without(store.job_of(row).id, attempts.node[row]))
+                gone.enter_context(store.jobs.workloads.without(store.group_of(row), attempts.node[row]))
             return filters.passes_workload_filters(self._view, self._request, slot)
 
     def _preemptible(self, lower: Sequence[int], trial: CapacityTrial) -> Sequence[int]:
@@ -668,12 +670,13 @@ def passing_without(
     if domain_filter.counter is None or passes.all():
         return passes
     stays, removable = jobs.workloads.sums(domain_filter.counter)[domain_of], [0] * len(domain_of)
-    for job, weight in jobs.workloads.counted_jobs(domain_filter.counter):
-        record = jobs.by_id[job]
+    for group, weight in jobs.workloads.counted_jobs(domain_filter.counter):
+        record = jobs.by_id[group.partition(EARLIER)[0]]
         if record.spec.priority < priority:
-            for slot, number in record.group.counts.items():
+            for slot, number in jobs.workloads.counts(group).items():
                 removable[slot] += weight * number
-            if protected is not None:
+            # This only narrows the search. Which of a split job's groups the protected attempts are in is not known.
+            if protected is not None and not len(record.groups):
                 np.add.at(stays, protected.nodes_of(record.number), weight)
     return passes | ((domain_of >= 0) & (stays - removable <= domain_filter.limit))
 

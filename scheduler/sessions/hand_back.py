@@ -100,7 +100,7 @@ def _has_other_node(state: ClusterState, row: int, absent: Sequence[str], *, may
     if room is None or not room.is_usable(store):
         room = _recent_room[store] = _RecentRoom(state, absent)
     suitable, has_room = room.nodes_for(job)
-    with store.jobs.workloads.without(job.id, own_slot):
+    with store.jobs.workloads.without(store.group_of(row), own_slot):
         for domain_filters in filters.workload_filters(room.view, request_for(job, room.view.resources, ordinal)):
             suitable = suitable & combined_mask(domain_filters, len(suitable))
     if _fits_elsewhere(store, job, row, suitable & has_room):

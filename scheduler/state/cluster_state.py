@@ -30,6 +30,7 @@ from scheduler.state.apply import applications, clock_steps
 from scheduler.state.apply.jobs import dependencies, deployment, history, progress, rollback, system_jobs
 from scheduler.state.apply.nodes import node_lifecycle
 from scheduler.state.apply.placement import migrations, reservation
+from scheduler.state.blame import WorkingOn
 from scheduler.state.evaluations import next_attempt
 from scheduler.state.results import AtomicResult, JobResult, Result, StatusesResult, StatusResult
 from scheduler.state.snapshot import FrozenState, restore_store
@@ -153,12 +154,14 @@ class ClusterState(ABC):
         if jobs.system:
             inner = command.command if isinstance(command, commands.Once | commands.ChangeMember) else command
             attempts_only = isinstance(inner, _ATTEMPTS_ONLY)
-            may_differ = system_jobs.follow_changed_nodes(self.store, index, attempts_only=attempts_only)
+            slots = system_jobs.changed_nodes(self.store, index, attempts_only=attempts_only)
+            for number in sorted(jobs.system if slots else jobs.system.keys() & jobs.rolling.keys()):
+                job = jobs.by_number[number]
+                with WorkingOn(job.id):
+                    deployment.follow_system_job(self.store, job, slots, index, jobs.history.now_us // 1000)
             # Examining a system job for its dependents counts its allocations on all nodes.
-            if may_differ:
+            if slots or not attempts_only:
                 changed += [jobs.by_number[number].id for number in jobs.system]
-                for number in sorted(jobs.system.keys() & jobs.rolling.keys()):
-                    deployment.follow_count(self.store, jobs.by_number[number], jobs.history.now_us // 1000)
         if jobs.awaited_by:
             if isinstance(result, JobResult):
                 changed.append(result.job)

@@ -91,8 +91,8 @@ class AllocationRevisions(Struct, frozen=True):
         if ordinal not in job.stored.rollout.queued or not job.stored.is_replica(ordinal):
             return False
         attempts, row = self.attempts, job.newest_row(ordinal)
-        if row == NONE:  # a gang's added members start with the others
-            return job.stored.spec.gang
+        if row == NONE:  # a gang's added members start with the others, and so do a system job's on its new nodes
+            return job.stored.spec.gang or job.is_system
         return attempts.is_live(row) and not (attempts.stop_index[row] or attempts.lost_index[row])
 
     def replacing(self, job: JobRecord) -> JobRecord:

@@ -149,6 +149,17 @@ def nothing_held(self: Placeholders, placeholder: Placeholder) -> Charge:
 
 
 @mutation(
+    "system-job-leaves-first",
+    replaces="scheduler.state.apply.jobs.system_jobs:_has_place",
+    checker="no-needless-disruption",
+    lesson="a system job that leaves its old nodes before a new one has room runs nowhere",
+)
+def any_node_has_room(store: StateStore, job: JobRecord, slot: int) -> bool:
+    """Take every node that a new revision selects for one on which the job will run."""
+    return True
+
+
+@mutation(
     "placeholders-never-trimmed",
     replaces="scheduler.state.capacity.retention:Retention._trim",
     checker="core-recovery",

@@ -19,6 +19,7 @@ from typing import Final, Literal, Protocol
 
 import numpy as np
 from msgspec import Struct
+from msgspec.structs import replace
 
 from scheduler.engine.rules.selectors import Int32s, Int64s, Mask
 from scheduler.model.types import LabelSelector, PodAffinityRules, PodAffinityTerm
@@ -28,6 +29,8 @@ Effect = Literal["repels", "scores"]
 """What a pod affinity term does to the incoming workloads that it selects."""
 Target = tuple[Effect, str | None, tuple[str, str] | None]
 """A term's effect, and the namespace and a label of the workloads that it may select. None stands for any."""
+EARLIER: Final = "@"
+"""Separates the job from the revision in the name of an earlier revision's group. No job's name contains it."""
 INDEXED_VALUES_MAX: Final = 4
 """The most index entries for one selector. Each takes far more memory than its job is charged for a value."""
 CELLS_MAX: Final = 1 << 22
@@ -192,10 +195,13 @@ class WorkloadIndex:
 
     Attributes:
         generation: Changes whenever jobs may count towards different counters than before.
+        returning: The incoming workload whose held place is lent to it at the moment, and the slot of that place.
     """
 
     def __init__(self, groups: Mapping[str, WorkloadGroup] | None = None) -> None:
         self._groups: dict[str, WorkloadGroup] = {}
+        self._earlier: dict[str, Mapping[str, NodeCounts]] = {}
+        """By job, the groups that were `split` off it, with their counts."""
         self._jobs_by_key: dict[Hashable, dict[str, None]] = {}
         """Index key -> jobs."""
         self._topologies: dict[Target, Counter[str]] = {}
@@ -214,6 +220,7 @@ class WorkloadIndex:
         """Index key -> the counters restricted to it. Unrestricted counters are under None."""
         self._assumed: ExtraWorkloads | None = None
         self.generation = 0
+        self.returning: tuple[object, int] | None = None
         for job, group in (groups or {}).items():
             self.put(job, group)
 
@@ -251,6 +258,33 @@ class WorkloadIndex:
         if group is not None:
             self._count_topologies(group, -1)
 
+    def split(self, job: str, groups: Mapping[str, WorkloadGroup]) -> None:
+        """Replace the groups of a job's earlier revisions. The job's counts include theirs, which the index now owns.
+
+        The other methods take the name of such a group wherever they take a job.
+        """
+        if not groups and job not in self._earlier:
+            return
+        for name in self._earlier.pop(job, ()):
+            self.drop(name)
+        earlier = {name: NodeCounts() for name in groups}
+        for name, counts in earlier.items():
+            counts.update(groups[name].counts)
+            self.put(name, replace(groups[name], counts=counts))
+        if earlier:
+            self._earlier[job] = earlier
+        self._drop_counters()
+        self.record_change(job, ())
+
+    def counts(self, job: str) -> Mapping[int, int]:
+        """Return a group's workloads by slot, without those that were `split` off."""
+        if job not in self._earlier:
+            return self._groups[job].counts
+        own = Counter(self._groups[job].counts)
+        for counts in self._earlier[job].values():
+            own.subtract(counts)
+        return own
+
     def _count_topologies(self, group: WorkloadGroup, change: int) -> None:
         for target, topology_key in group.targets():
             counts = self._topologies.setdefault(target, Counter())
@@ -270,7 +304,7 @@ class WorkloadIndex:
         fewest, *others = sorted(
             (self._jobs_by_key.get(key, {}) for key in (namespace_key(namespace), *labels.items())), key=len
         )
-        jobs = list(fewest)
+        jobs = [job for job in fewest if EARLIER not in job]
         for other in others:
             jobs = list(filter(other.__contains__, jobs))
         return jobs
@@ -286,6 +320,12 @@ class WorkloadIndex:
         else:
             self._active.pop(job, None)
             self._counters_by_job.pop(job, None)
+
+    def record_change_in(self, job: str, group: str, slot: int, number: int) -> None:
+        """Like `record_change`, for a workload that may be in a group which was `split` off the job."""
+        if group != job:
+            self._earlier[job][group].add(slot, number)
+        self.record_change(group, (slot,), number)
 
     def note_loaded(self, job: str) -> None:
         """Record that a group has workloads, after its counts were filled in bulk. No counter may exist yet."""
@@ -351,6 +391,15 @@ class WorkloadIndex:
         finally:
             self.add(job, slot)
 
+    @contextmanager
+    def returning_to(self, incoming: object, slot: int) -> Iterator[None]:
+        """Set `returning` inside the context."""
+        before, self.returning = self.returning, (incoming, slot)
+        try:
+            yield
+        finally:
+            self.returning = before
+
     def get_counter(
         self, query: CountQuery, domain_of: Int64s, counted: Callable[[], Mask] | None = None
     ) -> DomainCounter:
@@ -385,7 +434,7 @@ class WorkloadIndex:
         for job in self._candidate_jobs(query):
             if weight := query.weigh(self._groups[job]):
                 held: Mapping[int, int] = self._held.get(job, {}) if query.counts_held else {}
-                for counts in (self._groups[job].counts, self._hypothetical.get(job, {}), held):
+                for counts in (self.counts(job), self._hypothetical.get(job, {}), held):
                     for slot, number in counts.items():
                         counter.add(slot, weight * number)
                 if job in self._counters_by_job:

@@ -32,11 +32,8 @@ class IncomingWorkload(Struct, frozen=True, gc=False):
     namespace: str
     labels: Mapping[str, str]
     rules: PodAffinityRules = PodAffinityRules()
-    own_counts: Mapping[int, int] | None = None
-    """For an earlier revision, the counts of its job's group. That has the newest revision's rules, which do not apply.
-
-    Otherwise a release that adds anti-affinity would keep the old copies from returning beside each other.
-    """
+    group: str = ""
+    """The group that it will count in, if that is not its job's. See `WorkloadIndex.split`."""
 
     def as_group(self) -> WorkloadGroup:
         """Return an empty group of such workloads."""
@@ -201,7 +198,7 @@ def _weigh_anti_affinity(new: IncomingWorkload, key: str, namespace_labels: Name
     """Weigh a group by the number of its anti-affinity terms over `key` that select the incoming workload."""
     return lambda group: sum(
         term.topology_key == key and term_matches(term, group.namespace, new.namespace, new.labels, namespace_labels)
-        for term in (() if group.counts is new.own_counts else group.rules.required_anti)
+        for term in group.rules.required_anti
     )
 
 

@@ -344,7 +344,7 @@ class _Pool:
                 if running.slot in view.cpus:  # elsewhere it would lose its exclusive CPUs
                     found &= np.isin(np.arange(len(view)), list(view.cpus))
             if has_rules:
-                with self.store.jobs.workloads.without(job.id, running.slot):
+                with self.store.jobs.workloads.without(self.store.group_of(running.row), running.slot):
                     found &= filters.verdicts(view, request_for(job, view.resources), view.used) == filters.FITS
         if by_load:
             found &= self.measured & (preference >= preference[running.slot])

@@ -13,7 +13,7 @@ from __future__ import annotations
 import heapq
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from itertools import islice
 from typing import Final, TypeVar
 
@@ -54,7 +54,7 @@ class Placeholder(Struct, frozen=True, gc=False, array_like=True):
     count: int
     """The fewest allocations that the job has run at once since it had the place. Further ones were added."""
     since_ms: int
-    """The Unix time at which it last changed, or its job got a new revision."""
+    """The Unix time from which it expires: its last change, or the job's last update if that is later."""
     is_charged: bool = True
     """False while an allocation that can run nowhere else waits to get its own place back."""
 
@@ -286,14 +286,23 @@ class Placeholders:
     @contextmanager
     def lent(self, job: JobRecord, ordinals: Iterable[int], others: Iterable[Charge] = ()) -> Iterator[None]:
         """Release the own places of these allocations, and other placeholders, inside the context."""
-        with self.ledger.trial():
+        with self.ledger.trial(), ExitStack() as stack:
             if job.replaces or self.has(job):
-                for ordinal in ordinals:
-                    for charge in self.inherited(job, ordinal):
-                        self.ledger.lend(charge)
+                own = [charge for ordinal in ordinals for charge in self.inherited(job, ordinal)]
+                for charge in own:
+                    self.ledger.lend(charge)
+                if job.spec.rules.spread and len(own) == 1 and self._has_met_its_rules(job, own[0].ordinal):
+                    stack.enter_context(self._jobs.workloads.returning_to(job.incoming, own[0].slot))
             for charge in others:
                 self.ledger.lend(charge)
             yield
+
+    def _has_met_its_rules(self, job: JobRecord, ordinal: int) -> bool:
+        """Return whether an allocation ran in its place with this revision, or a rollout reserved the place for it."""
+        if job.replaces or job.spec.gang:  # the first has yet to be checked, and the second is checked as a whole
+            return False
+        row, reserves = job.newest_row(ordinal), job.spec.workload.kind != "batch" and not job.spec.update.on_delete
+        return reserves or (row != NONE and self._attempts.version[row] >= job.revision_start)
 
     def own_quota(self, job: JobRecord, ordinal: int) -> Amounts:
         """Return the quota that an allocation's placement frees: its placeholder's, and that of the copy it replaces.

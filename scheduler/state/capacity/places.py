@@ -8,7 +8,8 @@ A *place* counts everything under one kind of key, so that places can be added, 
     port:8080          1 for a static host port, by its `port_key`
     volume:shop/data   1 for the only writer of a local volume
     dynamic-ports:     how many dynamic host ports
-    copy:              1 for an address, and for anti-affinity and spread
+    address:           1 for an address in the node's subnet
+    copy:              1 for anti-affinity and spread
 
 Quota is charged like a place on the node `NONE`, with the quota's dimensions as keys.
 """
@@ -37,6 +38,7 @@ from scheduler.state.tables.volumes import VolumeTable, claims_of
 Place = Mapping[str, int]
 """It has no zeros."""
 NOTHING: Final[Place] = {}
+ADDRESS: Final = "address:"
 COPY: Final = "copy:"
 DYNAMIC: Final = "dynamic-ports:"
 GPU, CPU, PORT, VOLUME = "gpu:", "cpu:", "port:", "volume:"
@@ -107,7 +109,7 @@ def fit_count(place: Place, job: JobRecord, limit: int) -> int:
 
 
 def _place(spec: ResolvedJob, ordinal: int, need: Capacity, ports: Sequence[int], dynamic_ports: int) -> Place:
-    place = {**amounts_by_name(need, 0), COPY: 1}
+    place = {**amounts_by_name(need, 0), ADDRESS: 1, COPY: 1}
     for port in ports:
         place[f"{PORT}{port}"] = 1
     if dynamic_ports:
@@ -179,10 +181,11 @@ class Ledger:
             kind, separator, name = key.partition(":")
             if not separator:
                 nodes.hold(slot, key, sign * amount)
-            elif key == COPY:
+            elif key == ADDRESS:
                 nodes.hold_addresses(slot, sign * amount)
+            elif key == COPY:
                 count = self._jobs.workloads.add if charge.runs else self._jobs.workloads.hold
-                count(job.id, slot, sign * amount)
+                count(job.id if job.replaces else job.group_of(charge.ordinal), slot, sign * amount)
             elif key == DYNAMIC:
                 nodes.add_dynamic(slot, job.namespace, sign * amount)
             else:
@@ -220,9 +223,10 @@ class Ledger:
             return slot not in nodes.port_holders.get(int(name), ())
         if key.startswith(VOLUME):
             return not self._volumes.rule({name: True}).objection(nodes.names[slot])
-        if key == COPY:
-            return wanted * (nodes.has_addresses(slot, wanted) or not job.needs_address)
-        return wanted if key == DYNAMIC else 0
+        if key == ADDRESS:
+            free = nodes.free_addresses(slot)
+            return free if free is not None and job.needs_address else wanted
+        return wanted if key in (COPY, DYNAMIC) else 0
 
     @contextmanager
     def trial(self) -> Iterator[None]:

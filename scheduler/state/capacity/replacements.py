@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import cached_property
-from itertools import filterfalse
+from itertools import chain, filterfalse, islice
 from typing import Final
 
 import numpy as np
@@ -29,7 +29,7 @@ from scheduler.state.apply.placement.checks import check_node_rules
 from scheduler.state.capacity import places
 from scheduler.state.capacity.holds import NOMINATED
 from scheduler.state.capacity.placeholders import SHARED
-from scheduler.state.capacity.places import NOTHING, Charge, Place
+from scheduler.state.capacity.places import COPY, NOTHING, Charge, Place
 from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import NONE
 from scheduler.state.tables.jobs import JobRecord
@@ -87,6 +87,21 @@ def find(store: StateStore, job: JobRecord, chosen: Int64s, others: Int64s, now_
     return Found(np.concatenate([allowed, np.array(search.added, dtype=np.int64)]), waiting, search.growth)
 
 
+def find_first(store: StateStore, job: JobRecord, slots: Iterable[int], now_ms: int) -> Found | None:
+    """Find a place for a system job on one of these nodes, supposing that all its copies stop."""
+    view, need = cluster_view(store, ()), np.array(store.nodes.vector(job.need))[:, None]
+    has_room = np.array((need <= np.subtract(view.capacity, view.used)).all(axis=0))
+    # Its own copies and placeholders are lent to it.
+    has_room[[*job.per_node, *(one.slot for one in store.placeholders.of_job(job) if one.slot != NONE)]] = True
+    search, rows = _Search(store, job, now_ms), job.newest[job.newest != NONE]
+    with search.begin():
+        spare = search.charges_of(rows)
+        for slot in islice((slot for slot in slots if has_room[slot]), NODES_MAX):
+            if search.add([job.ordinal_on[slot]], spare, even_if_down=True):
+                return Found(np.array(search.added, dtype=np.int64), [], search.growth)
+    return None
+
+
 def _substitutes(store: StateStore, job: JobRecord, search: _Search, ordinals: Int64s) -> Int64s:
     """Add a few allocations that fit on their own nodes to a search, and return those that need no search."""
     needs_nothing = _need_nothing(store, job, ordinals)
@@ -110,8 +125,17 @@ def _find_all(store: StateStore, job: JobRecord, search: _Search, chosen: Int64s
         growth = _growth_by_node(store, job, len(needs_place)) if _changes_only_amounts(store, job) else None
     else:
         growth = search.growth if search.add_at_once(examined) else None
+    if growth is not None:
+        return Found(chosen, [], growth)
     # All members of a gang must be queued, or those that the update adds would be wanted at once.
-    return Found(chosen[:0], examined[:GANG_MAX]) if growth is None else Found(chosen, [], growth)
+    return Found(chosen[:0], [one for one in examined[:GANG_MAX] if not _may_start_as_it_is(store, job, one)])
+
+
+def _may_start_as_it_is(store: StateStore, job: JobRecord, ordinal: int) -> bool:
+    """Return whether a system job's allocation is new, and its node suits the revision that the other copies run."""
+    if not job.is_system or job.newest_row(ordinal) != NONE:
+        return False
+    return store.retention.matches(store.revisions.record(job, ordinal), job.system_slots[ordinal])
 
 
 def is_too_large(job: JobRecord) -> bool:
@@ -217,6 +241,8 @@ class _Search:
         self._ledger = store.placeholders.ledger
         self._job = store.revisions.replacing(job)
         self._now_ms = now_ms
+        self._regrouped: list[Charge] = []
+        """Moves the `added` allocations to the group of the new revision, as the step will."""
         self._failures = 0
         self._last_found = NONE
         # `Recreate` looks for all places at once, so nothing can be counted twice.
@@ -227,27 +253,34 @@ class _Search:
         """Charge the growth so far, and count the job's spare shared placeholders as free, inside the context."""
         placeholders = self._store.placeholders
         with placeholders.lent(self._job, (), placeholders.shared(self._job.stored) if self._may_use_shared else ()):
-            for charge in self.growth:
+            for charge in (*self._regrouped, *self.growth):
                 self._ledger.assume(charge)
             yield
 
     def add_at_once(self, ordinals: Sequence[int]) -> bool:
         """Like `add`, for a whole step. The places of the job's surplus copies count too, because they are stopping."""
-        job, attempts, placeholders = self._job, self._store.attempts, self._store.placeholders
+        job, placeholders = self._job, self._store.placeholders
         rows = np.concatenate([job.newest[job.wanted :], job.newest[list(job.gaps)]])
-        rows = rows[rows != NONE]
-        stopping = rows[attempts.awaited(rows)][:STEP_MAX].tolist()
-        spare = list(map(self._ledger.of_attempt, stopping))
-        spare += [Charge(job, NONE, NONE, attempts.usage(row)) for row in stopping]
+        spare = self.charges_of(rows[rows != NONE])
         for ordinal in filterfalse(job.wants, placeholders.owners(job)):
             spare += [placeholders.charge_of(one) for one in placeholders.of(job, ordinal).values() if one.is_charged]
         with self.begin():
             return self.add(ordinals, spare if self._may_use_shared else ())
 
-    def add(self, ordinals: Sequence[int], spare: Sequence[Charge] = ()) -> bool:
-        """Find places for copies that stop together. They may also count on the `spare` places and quota."""
+    def charges_of(self, rows: Int64s) -> list[Charge]:
+        """Return the places and the quota that the first few of these attempts will leave when they have stopped."""
+        attempts = self._store.attempts
+        stopping = rows[attempts.awaited(rows)][:STEP_MAX].tolist()
+        quota = [Charge(self._job, NONE, NONE, attempts.usage(row)) for row in stopping]
+        return [*map(self._ledger.of_attempt, stopping), *quota]
+
+    def add(self, ordinals: Sequence[int], spare: Sequence[Charge] = (), *, even_if_down: bool = False) -> bool:
+        """Find places for copies that stop together. They may also count on the `spare` places and quota.
+
+        An allocation that is down anyway needs no place, unless `even_if_down`.
+        """
         job, placeholders = self._job, self._store.placeholders
-        optional = list(filter(self._is_down_anyway, ordinals))
+        optional = [] if even_if_down else list(filter(self._is_down_anyway, ordinals))
         had = {ordinal: placeholders.inherited(job, ordinal) for ordinal in ordinals}
         with placeholders.lent(job, ordinals, (charge for charge in spare if charge.slot != NONE)):
             found = self._assume_all(ordinals, optional)
@@ -256,11 +289,20 @@ class _Search:
         has_quota = self._store.namespaces.has_quota(job.namespace)
         if has_quota and not self._add_quota(found, had, places.by_slot(spare).get(NONE, NOTHING)):
             return False
-        for charge in _growth(found, had, spare):
-            self.growth.append(charge)
+        growth, regrouped = list(_growth(found, had, spare)), list(self._regroup(had))
+        for charge in (*regrouped, *growth):
             self._ledger.assume(charge)
+        self.growth += growth
+        self._regrouped += regrouped
         self.added += ordinals
         return True
+
+    def _regroup(self, had: dict[int, list[Charge]]) -> Iterator[Charge]:
+        """Yield the charges after which affinity and spread see these old places with the new labels and rules."""
+        for charge in chain.from_iterable(had.values()):
+            if COPY in charge.place and self._job.group_of(charge.ordinal) != self._job.id:
+                yield replace(charge, place={COPY: -1})
+                yield replace(charge, place={COPY: 1}, job=self._job)
 
     def _add_quota(self, found: list[Charge], had: dict[int, list[Charge]], spare: Place) -> bool:
         """Return whether the quota allows the places that were found. If so, add it to them and to what was had."""
@@ -289,10 +331,12 @@ class _Search:
         Otherwise it waits like a running one. It may be down for a moment only.
         """
         store, job, row = self._store, self._job, self._job.newest_row(ordinal)
+        if store.is_live(row) and not store.attempts.lost_index[row]:
+            return False
+        if store.retention.is_sufficient(job, ordinal, store.placeholders.slot_of(job, ordinal)):
+            return False
         if row == NONE:
             return job.is_system  # one full node must not hold up the others
-        if store.attempts.is_live(row) and not store.attempts.lost_index[row]:
-            return False
         with store.placeholders.lent(job, (ordinal,), self._left_to_the_job):
             if store.attempts.lost_index[row] and store.attempts.node[row] in nodes_with_room(store, job, ordinal):
                 return True

@@ -35,12 +35,13 @@ from scheduler.state.capacity.placeholders import SHARED, Placeholder, Placehold
 from scheduler.state.capacity.places import NOTHING, Charge, Place, Tables
 from scheduler.state.capacity.precedence import Precedence
 from scheduler.state.evaluations import expects_attempt
+from scheduler.state.pages import Int64s
 from scheduler.state.results import Change
 from scheduler.state.tables.allocations import NONE
 from scheduler.state.tables.jobs import JobRecord
 
 OWNERS_MAX: Final = 1024
-"""A job with more allocations shares their places, which adds them up by node. That makes its updates cheap."""
+"""A job with more allocations shares their places, which adds them up by node and makes its updates cheap."""
 
 
 class Ended(Struct, frozen=True):
@@ -64,6 +65,8 @@ class Retention:
         self._precedence = precedence
         self.changed_jobs: dict[int, None] = {}
         """The jobs whose needs the current command may have changed."""
+        self._promised: dict[tuple[int, int], list[int]] = {}
+        """Caches `_sharing_revisions` by job number and version for one command, which may end many attempts."""
         self._released: dict[str, None] = {}
         """The jobs that `settle` has taken something from."""
 
@@ -139,10 +142,8 @@ class Retention:
 
     def is_shared_spoken_for(self, job: JobRecord) -> bool:
         """Return whether a replica that has a later revision but no place yet may count on what its siblings leave."""
-        ordinals = job.ordinals[: job.desired]
-        ordinals = ordinals[job.newest[ordinals] != NONE]
-        is_waiting = self._attempts.version.gather(job.newest[ordinals]) < self._revisions.of_many(job, ordinals)
-        return not all(self._has_all_it_needs(job, ordinal) for ordinal in ordinals[is_waiting].tolist())
+        ordinals = self._promised_ordinals(job)
+        return not all(self._has_all_it_needs(job, one) for one in ordinals[job.newest[ordinals] != NONE].tolist())
 
     # When an attempt is placed
 
@@ -265,17 +266,29 @@ class Retention:
             self._nodes.altered[slot] = None
 
     def _sharing_revisions(self, job: JobRecord) -> list[JobRecord]:
-        """Return the revisions that shared places are for. While an update waits, the one before it may need them."""
-        runs, has_unplaced = job.rollout.revisions, job.progress.recreating or len(job.pending)
-        if not (runs and has_unplaced) or any(revision == job.revision_start for revision, _ in runs):
+        """Return the records of the revisions for which the job keeps shared places: its newest, and those promised."""
+        if not job.rollout.is_active:
             return [job]
-        return [job, self._jobs.revision_record(job, max(runs)[0] or job.revision_start)]
+        key = job.number, job.version
+        if key not in self._promised:
+            revisions = np.unique(self._revisions.of_many(job, self._promised_ordinals(job)))
+            self._promised[key] = revisions[revisions < job.revision_start].tolist()
+        return [job, *(self._jobs.revision_record(job, revision) for revision in self._promised[key])]
+
+    def _promised_ordinals(self, job: JobRecord) -> Int64s:
+        """Return the replicas that have yet to be placed with the revision which an update gave them."""
+        ordinals = job.ordinals[: job.desired]
+        rows = job.newest[ordinals]
+        versions = np.zeros(len(rows), dtype=np.int64)
+        versions[rows != NONE] = self._attempts.version.gather(rows[rows != NONE])
+        promised: Int64s = ordinals[versions < self._revisions.of_many(job, ordinals)]
+        return promised
 
     def _shared_part(self, job: JobRecord, slot: int, place: Place) -> Place:
-        count = _concurrency(job.spec)
+        count = job.desired if job.is_system else _concurrency(job.spec)
         if slot == NONE:
             return places.common(place, places.times(job.usage, count))
-        return places.shareable(places.useful_part(place, job, 0, count))
+        return NOTHING if job.is_system else places.shareable(places.useful_part(place, job, 0, count))
 
     def _own_part(self, job: JobRecord, added: Placeholder, place: Place) -> Place:
         ordinal, slot = added.ordinal, added.slot
@@ -291,14 +304,16 @@ class Retention:
 
     def _only_shares(self, job: JobRecord, ordinal: int) -> bool:
         """Return whether an allocation gets no placeholder of its own, because the job's shared ones serve better."""
-        # Shared places are cut to the newest revisions, and any one allocation may take them.
-        can_share = not (job.is_pinned or job.spec.gang) and self._revisions.of(job, ordinal) == job.revision_start
-        # An update has counted a surplus copy as gone. Even if that returns as a surge, its place must repel nothing.
-        would_repel = not job.is_replica(ordinal) and self._jobs.depends_on_workloads(job)
-        return can_share and (would_repel or job.wanted > OWNERS_MAX)
+        # Any one allocation may take a shared place, so it must be of the revision that all are going to have.
+        if job.is_pinned or job.spec.gang or self._revisions.of(job, ordinal) != job.revision_start:
+            return False
+        # A shared place repels nothing. An update has counted a surplus copy as gone, even if it returns as a surge.
+        if not job.is_replica(ordinal) and self._jobs.depends_on_workloads(job):
+            return True
+        return job.wanted > OWNERS_MAX and not self._jobs.has_anti_affinity(job)
 
     def _has_successor(self, job: JobRecord, placeholder: Placeholder) -> bool:
-        """Return whether a placeholder's allocation will need it: soon, unless it can run nowhere else."""
+        """Return whether a placeholder's allocation will be placed soon, or has to wait for this very node."""
         ordinal, slot, row = placeholder.ordinal, placeholder.slot, job.newest_row(placeholder.ordinal)
         if job.is_system and slot != NONE and job.ordinal_on.get(slot) != ordinal:
             return False  # the ordinal has passed to another node
@@ -373,6 +388,7 @@ class Retention:
             if NONE in placeholders.on:
                 self._refit_quotas()
         self.changed_jobs.clear()
+        self._promised.clear()
         altered.clear()
         released, self._released = self._released, {}
         self._jobs.unblock_events += bool(released)
@@ -389,26 +405,28 @@ class Retention:
         for placeholder in outdated:
             placeholders.remove(placeholder)
             self._released[job.id] = None
-        for placeholder in sorted(outdated, key=_rank):
+        # Whether an allocation that waits for its turn keeps its place depends on the places of the pending ones.
+        for placeholder in sorted(outdated, key=lambda one: (one.ordinal not in job.pending, _rank(one))):
             self._add(placeholder, shares_rest=placeholder.is_charged)
-        if placeholders.of(job, SHARED) and not self._needs_shared(job):
+        if placeholders.of(job, SHARED) and all(self._has_all_it_needs(job, one) for one in self._sharers(job)):
             self.release(job, SHARED)
 
-    def _needs_shared(self, job: JobRecord) -> bool:
-        """Return whether an allocation that the job had or that an update added will need more than its own place."""
+    def _sharers(self, job: JobRecord) -> Iterator[int]:
+        """Yield the replicas that will be placed soon, and are entitled to the job's shared placeholders.
+
+        Those are the ones that have run, and the ones that an update added. A replica that never had room is not.
+        """
         shared = self._placeholders.of(job, SHARED).values()
-        if job.is_system or all(job.delay.until_ms > one.since_ms for one in shared):
-            return False  # a system job goes first on its nodes anyway
-        # After a scale-down, the places that are left may break the spread rule.
-        may_stay = not hard(job.spec.rules.spread)
+        if all(job.delay.until_ms > one.since_ms for one in shared):
+            return
         owners = self._placeholders.owners(job)  # one that is reserved elsewhere cannot use the place that it has
-        ordinals = chain(job.pending.ready(), job.pending.in_backoff(), self._to_be_placed(job, may_stay), owners)
+        if job.is_system:  # it may wait for a full node for ever, so only a place that it has there counts
+            yield from owners
+            return
         count = cache(lambda: min(one.count for one in shared))
-        return any(
-            not (may_stay and self._has_all_it_needs(job, ordinal))
-            for ordinal in ordinals
-            if self._is_coming(job, ordinal) and (job.newest_row(ordinal) != NONE or ordinal >= count())
-        )
+        for ordinal in chain(job.pending.ready(), job.pending.in_backoff(), self._to_be_placed(job), owners):
+            if self._is_coming(job, ordinal) and (job.newest_row(ordinal) != NONE or ordinal >= count()):
+                yield ordinal
 
     def _has_all_it_needs(self, job: JobRecord, ordinal: int) -> bool:
         """Return whether an allocation's own place suffices, and so does its own quota if the job shares any."""
@@ -428,15 +446,13 @@ class Retention:
 
     def is_sufficient(self, job: JobRecord, ordinal: int, slot: int) -> bool:
         """Return whether an allocation's own placeholder on a node is all that it needs beyond a live attempt there."""
-        place, row = (
-            NOTHING if slot == NONE else self._placeholders.place_of(job, ordinal, slot),
-            job.newest_row(ordinal),
-        )
-        if place and row != NONE and self._attempts.is_live(row) and self._attempts.node[row] == slot:
+        place = NOTHING if slot == NONE else self._placeholders.place_of(job, ordinal, slot)
+        row = job.newest_row(ordinal)
+        if row != NONE and self._attempts.is_live(row) and self._attempts.node[row] == slot:
             place = places.plus(place, self._placeholders.ledger.of_attempt(row).place)
         return places.fit_count(place, self._revisions.record(job, ordinal), 1) > 0
 
-    def _to_be_placed(self, job: JobRecord, may_stay: bool) -> Iterator[int]:
+    def _to_be_placed(self, job: JobRecord) -> Iterator[int]:
         """Yield the allocations that wait for their turn, or whose live attempts leave a successor no place."""
         attempts, is_batch = self._attempts, job.spec.workload.kind == "batch"
         ordinals = job.ordinals[: job.admitted if is_batch else job.desired]
@@ -452,7 +468,8 @@ class Retention:
         ordinals, rows, slots = ordinals[is_replaced], rows[is_replaced], slots[is_replaced]
         ready = self._nodes.capacities.ready
         is_open = np.isin(slots, [slot for slot in np.unique(slots).tolist() if ready[slot] and self.suits(job, slot)])
-        yield from ordinals[~(may_stay & is_open & self._placeholders.ledger.suffice(rows, job))].tolist()
+        is_open &= not hard(job.spec.rules.spread)  # after a scale-down, staying may break that rule
+        yield from ordinals[~(is_open & self._placeholders.ledger.suffice(rows, job))].tolist()
 
     def _refit(self, slot: int) -> None:
         """Charge a node's placeholders afresh, highest priority first, and end those that no longer fit."""

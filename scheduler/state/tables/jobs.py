@@ -11,9 +11,9 @@ import numpy as np
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from scheduler.engine.constraints import depends_on_workloads, namespace_labels
-from scheduler.engine.rules.domain_counts import NodeCounts, WorkloadGroup, WorkloadIndex
-from scheduler.engine.rules.pod_affinity import IncomingWorkload, term_matches
+from scheduler.engine.constraints import depends_on_workloads
+from scheduler.engine.rules.domain_counts import EARLIER, NodeCounts, WorkloadGroup, WorkloadIndex
+from scheduler.engine.rules.pod_affinity import IncomingWorkload
 from scheduler.engine.rules.resources import Amounts, format_port, port_key
 from scheduler.engine.usage import allocation_usage
 from scheduler.errors import JobError
@@ -26,7 +26,6 @@ from scheduler.model.types import (
     JOB_LABEL,
     NO_CRON,
     Capacity,
-    PodAffinityRules,
     ResolvedJob,
     RestartPolicy,
     allocation_id,
@@ -350,6 +349,8 @@ class JobRecord(Struct, eq=False, gc=False):
     incoming: IncomingWorkload = IncomingWorkload("", {})
     group: WorkloadGroup = WorkloadGroup("", {}, {})
     """The live attempts as affinity and spread rules see them. Its counts are `per_node` itself."""
+    groups: Int64s = field(default_factory=lambda: NO_REVISIONS)
+    """By ordinal, the earlier revision whose group it is in, or 0. Mostly empty: see `scheduler.state.groups`."""
 
     def __post_init__(self) -> None:
         workload = self.spec.workload
@@ -370,7 +371,7 @@ class JobRecord(Struct, eq=False, gc=False):
         self.fence = 1 + grace_s if spec.workload.on_disconnect == "stop" else 0
         self.resource_fields = resource_fields_of(self.need, self.ports)
         self.policy = spec.attempt_policy
-        labels = _labels_of(spec)
+        labels = labels_of(spec)
         self.incoming = IncomingWorkload(self.namespace, labels, spec.rules.pod_affinity)
         self.group = WorkloadGroup(self.namespace, labels, self.per_node, spec.rules.pod_affinity)
 
@@ -569,6 +570,21 @@ class JobRecord(Struct, eq=False, gc=False):
         """Return the row of the allocation's newest attempt, or -1."""
         return self.newest.item(ordinal) if 0 <= ordinal < len(self.newest) else _NONE
 
+    def group_id(self, revision: int) -> str:
+        """Return the name of an earlier revision's group in `JobTable.workloads`."""
+        return f"{self.id}{EARLIER}{revision}"
+
+    def group_of(self, ordinal: int) -> str:
+        """Return the group in which an allocation's attempts and its placeholder count."""
+        groups = self.stored.groups
+        revision = groups.item(ordinal) if 0 <= ordinal < len(groups) else 0
+        return self.group_id(revision) if revision else self.id
+
+    @property
+    def planned_group(self) -> str:
+        """The group of the attempts that are placed by this record."""
+        return self.incoming.group or self.id
+
     def count_on(self, slot: int, change: int) -> None:
         """Adjust the number of live attempts on a node."""
         self.live += change
@@ -680,6 +696,11 @@ class JobTable:
         """Return whether pod affinity or spread rules, its own or another job's, may affect where a job goes."""
         return depends_on_workloads(record.spec.rules, record.incoming, self.workloads)
 
+    def has_anti_affinity(self, record: JobRecord) -> bool:
+        """Return whether a job has required anti-affinity, or that of another job may select it."""
+        others = self.workloads.topologies("repels", record.namespace, record.incoming.labels)
+        return bool(record.spec.rules.pod_affinity.required_anti or others)
+
     def overlapping_runs(self, record: JobRecord) -> list[JobRecord]:
         """Return the jobs that execute overlapping runs of a periodic job, and are neither stopped nor finished."""
         found = (self.get(name) for name in run_names(record.id)) if record.spec.cron != NO_CRON else ()
@@ -787,11 +808,8 @@ class JobTable:
         self._on_saved(record)
         self.recharge(record)
         outgoing = self.outgoing_specs(record)
-        earlier_labels = tuple(_labels_of(spec) for spec in outgoing if spec.rules.labels != record.spec.rules.labels)
-        group = record.group
-        if outgoing and record.rollout.is_active and not (record.revisions == record.revision_start).any():
-            group = _waiting_group(group, outgoing[-1].rules.pod_affinity)
-        if self.workloads.put(record.id, group) or earlier_labels != self.selections.earlier_labels(record.id):
+        earlier_labels = tuple(labels_of(spec) for spec in outgoing if spec.rules.labels != record.spec.rules.labels)
+        if self.workloads.put(record.id, record.group) or earlier_labels != self.selections.earlier_labels(record.id):
             self.selections.put_job(record.id, record.namespace, record.group.labels, earlier_labels)
         is_networked = record.id in self.networked or _shapes_catalog(record.spec) or record.spec.is_available
         if is_networked or any(map(_shapes_catalog, outgoing)):
@@ -822,15 +840,19 @@ class JobTable:
         self.released += self.pinned.put(record.number, specs)
         self.needed.put(record.number, self.active_specs(record))
 
-    def outgoing_specs(self, record: JobRecord) -> list[ResolvedJob]:
+    def outgoing_revisions(self, record: JobRecord) -> list[int]:
         """Return the earlier revisions that allocations have, oldest first. `OnDelete` only records the oldest."""
         if record.status.kept_from and not record.stopped:
             history = self.revisions.get(record.number) or ()
-            return [revision.spec for revision in history if revision.last_version >= record.status.kept_from]
+            return [revision.version for revision in history if revision.last_version >= record.status.kept_from]
         if not record.rollout.revisions:
             return []
         revisions = sorted(dict.fromkeys(revision for revision, _ in record.rollout.revisions))
-        return [self.spec_of(record, revision) for revision in revisions if 0 < revision < record.revision_start]
+        return [revision for revision in revisions if 0 < revision < record.revision_start]
+
+    def outgoing_specs(self, record: JobRecord) -> list[ResolvedJob]:
+        """Return the specifications of the `outgoing_revisions`."""
+        return [self.spec_of(record, revision) for revision in self.outgoing_revisions(record)]
 
     def active_specs(self, record: JobRecord) -> list[ResolvedJob]:
         """Return the specifications that the job may still start attempts with, without being changed by a user.
@@ -900,6 +922,7 @@ class JobTable:
         record.pending.clear()
         record.end_rollout()  # a replacement may be queued
         self.update_queue(record)
+        self.workloads.split(record.id, {})
         self.workloads.drop(record.id)
         self.selections.remove_job(record.id)
         if record.id in self.networked:
@@ -934,8 +957,8 @@ class JobTable:
         if key not in copies:
             copy = JobRecord(record.number, spec, revision_start=revision, source=record, replaces=replaces)
             copies[key] = copy
-            if revision < record.revision_start:
-                copy.incoming = replace(copy.incoming, own_counts=record.per_node)
+            if not spec.is_grouped_with(record.spec):
+                copy.incoming = replace(copy.incoming, group=record.group_id(revision))
         copy = copies[key]
         copy.spec = spec  # its pins and settings may have changed, but none of the fields depends on those
         for name in _SHARED_FIELDS:
@@ -993,21 +1016,8 @@ class JobTable:
         self.finished = dict(finished)
 
 
-def _waiting_group(group: WorkloadGroup, old: PodAffinityRules) -> WorkloadGroup:
-    """Return a job's group while its update waits. New terms would repel neighbours that may have to restart.
-
-    An old term that the update removes must not repel the job's own replacements, or they would wait for ever.
-    """
-    kept = [
-        term
-        for term in old.required_anti
-        if term in group.rules.required_anti
-        or not term_matches(term, group.namespace, group.namespace, group.labels, namespace_labels)
-    ]
-    return replace(group, rules=replace(old, required_anti=tuple(kept)))
-
-
-def _labels_of(spec: ResolvedJob) -> dict[str, str]:
+def labels_of(spec: ResolvedJob) -> dict[str, str]:
+    """Return the labels of a revision's allocations."""
     return {**dict(spec.rules.labels), JOB_LABEL: spec.owner}
 
 

@@ -237,30 +237,42 @@ def test_waiting_job_that_takes_the_place_of_a_rebooted_database_is_caught() -> 
         assert {failure.checker for failure in failures} == expected, failures
 
 
-@pytest.mark.parametrize("name", ["growth-not-reserved", "placeholders-never-trimmed"])
+def _submit(at_ms: int, job: str, cpu: int, node: str = "a1", **fields: object) -> Call:
+    file = {
+        "name": job,
+        "command": ["/bin/sim-run", "forever", "0", "ignores"],
+        "resources": {"requests": {"cpu": f"{cpu}m"}},
+        "nodeSelector": {"skerry/node": node},
+        "priority": 0,
+        "on_disconnect": "keep",
+        "terminationGracePeriodSeconds": 2,
+        **(fields if "kind" in fields else {"kind": "service", "replicas": 1, **fields}),
+    }
+    return Call(at_ms, "submit", job, f"{job}.{at_ms}", "n1", job=file)
+
+
+SHRINKS_AND_GROWS = (
+    _submit(3_000, "web", 300, replicas=3),
+    _submit(5_000, "web", 300),
+    _submit(9_000, "web", 1_500),
+    _submit(9_500, "later", 1_000),
+)
+UPDATES = {
+    "growth-not-reserved": SHRINKS_AND_GROWS,
+    "placeholders-never-trimmed": SHRINKS_AND_GROWS,
+    "system-job-leaves-first": (
+        _submit(3_000, "full", 1_500, "a2"),
+        _submit(3_000, "web", 1_000, kind="system"),
+        _submit(9_000, "web", 1_000, "a2", kind="system"),
+        Call(18_000, "stop", "full", "full.stop", "n1"),
+    ),
+}
+
+
+@pytest.mark.parametrize("name", UPDATES)
 @pytest.mark.slow
 def test_update_that_reserves_too_little_or_too_much_is_caught(name: str) -> None:
-    def submit(at_ms: int, job: str, cpu: int, replicas: int = 1) -> Call:
-        file = {
-            "name": job,
-            "kind": "service",
-            "command": ["/bin/sim-run", "forever", "0", "ignores"],
-            "resources": {"requests": {"cpu": f"{cpu}m"}},
-            "nodeSelector": {"skerry/node": "a1"},
-            "replicas": replicas,
-            "priority": 0,
-            "on_disconnect": "keep",
-            "terminationGracePeriodSeconds": 2,
-        }
-        return Call(at_ms, "submit", job, f"{job}.{at_ms}", "n1", job=file)
-
-    load = (
-        submit(3_000, "web", 300, replicas=3),
-        submit(5_000, "web", 300),
-        submit(9_000, "web", 1_500),
-        submit(9_500, "later", 1_000),
-        Call(20_000, "read", "web", "web.read", "n1"),
-    )
+    load = (*UPDATES[name], Call(20_000, "read", "web", "web.read", "n1"))
     drawn = draw_plan(5, "direct", available=False)
     plan = Plan(with_equal_nodes(drawn.profile, len(drawn.profile.agents)), (), load, drawn.core, drawn.rest)
     for breaks, expected in (((), set()), ((name,), {MUTATIONS[name].checker})):

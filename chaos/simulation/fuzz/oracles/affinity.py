@@ -42,11 +42,14 @@ class AffinityModel(Struct, frozen=True):
         fields = ("affinity", "topologySpreadConstraints", "realtime")
         return any(field in file for file in self.files.values() for field in fields)
 
-    def violation(self, job: str, node: str, placed: Sequence[Placement], held: Sequence[Placement] = ()) -> str:
+    def violation(
+        self, job: str, node: str, placed: Sequence[Placement], held: Sequence[Placement] = (), home: str = ANYWHERE
+    ) -> str:
         """Return the rule that one more allocation of `job` on `node` would violate, or "" if there is none.
 
         A `held` place may count for spread, as a pod that waits for its restart does in Kubernetes. The trace does not
-        say where a replacement's place is reserved, so its node is `ANYWHERE`.
+        say where a replacement's place is reserved, so its node is `ANYWHERE`. Like that pod, an allocation may return
+        to the domain of its own held place on the node `home`, whatever the skew.
         """
         if not self.has_node_affinity(job, node):
             return "the node does not match its node affinity"
@@ -55,7 +58,8 @@ class AffinityModel(Struct, frozen=True):
         if not self._has_pod_affinity(job, node, placed):
             return "no allocation there satisfies its pod affinity"
         for rule in self.files.get(job, {}).get("topologySpreadConstraints", ()):
-            if rule["whenUnsatisfiable"] == HARD:
+            returns = home in self.nodes and self._same_domain(rule, node, home)
+            if rule["whenUnsatisfiable"] == HARD and not returns:
                 skew = min(self._skew(rule, job, node, counted) for counted in (placed, [*placed, *held]))
                 if skew > rule["maxSkew"]:
                     return f"its skew over {rule['topologyKey']} would be {skew}"
@@ -174,9 +178,9 @@ def check_affinity(trace: Trace, model: AffinityModel) -> list[Failure]:
             if event.has("held"):
                 held[allocation] = job, node
         else:
-            held.pop(allocation, None)
+            _, home = held.pop(allocation, (job, ANYWHERE))
             others = [where for key, where in placed.items() if key != (allocation, event.get("migrates"))]
-            if reason := AffinityModel(model.files, nodes).violation(job, node, others, list(held.values())):
+            if reason := AffinityModel(model.files, nodes).violation(job, node, others, list(held.values()), home):
                 detail = f"{allocation} was placed on {node} at index {index}, though {reason}"
                 return [Failure("affinity-rules", detail, (event.ref,))]
             placed[allocation, epoch] = job, node

@@ -73,6 +73,8 @@ class Places:
         self.nominations: dict[str, tuple[Job, str]] = {}
         """By allocation, its job and the node on which it waits for victims."""
         self._forfeited: set[Attempt] = set()
+        self._without_quota: set[Attempt] = set()
+        """The vacated places whose quota is no longer held."""
         self._lost: set[str] = set()
         self._closed: dict[str, bool] = {}
         """By node, whether it is lost, cordoned or draining."""
@@ -99,6 +101,7 @@ class Places:
             self._forfeit(lambda old: old.job is job and _free_millicores(self._model, old.node) < 0)
         elif event.k == "namespace":  # an attempt that ended before there was a quota has kept none
             if self._model.quotas.get(event.text("namespace")) is None:
+                self._without_quota.update(self._with_quota(event.text("namespace")))
                 self._forfeit(lambda old: old.job.namespace == event.text("namespace") and old.release is not None)
         elif event.k == "pool":  # with less overcommit, a held place may no longer exist
             self._forfeit(lambda old: old.release is not None)
@@ -116,6 +119,7 @@ class Places:
             if all(other.epoch < attempt.epoch and other.release is not None for other in others):
                 if self._spare_quota(job.namespace) < 0:  # the quota was lowered, so there is none to keep
                     self._forfeited.add(attempt)
+                    self._without_quota.add(attempt)
                 self.vacated[allocation] = attempt
         elif event.text("do") == "bind":
             self._taken.pop(allocation, None)
@@ -134,8 +138,12 @@ class Places:
 
     def _spare_quota(self, namespace: str) -> float:
         """Return the quota that is neither used nor held."""
-        held = sum(place.job.namespace == namespace and _is_held(place) for place in self.vacated.values())
-        return _free_quota(self._model, namespace) - held
+        return _free_quota(self._model, namespace) - len(self._with_quota(namespace))
+
+    def _with_quota(self, namespace: str) -> list[Attempt]:
+        """Return the vacated places that may still be charged to a namespace's quota."""
+        places = (one for one in self.vacated.values() if one.job.namespace == namespace and not one.job.is_stopped)
+        return [place for place in places if _is_held(place) and place not in self._without_quota]
 
     def _forfeit(self, select: Callable[[Attempt], bool]) -> None:
         self._forfeited.update(filter(select, (*self._model.live, *self.vacated.values())))
@@ -154,6 +162,9 @@ class Places:
             took_other = place.node == node and bool(_exclusive_resources(place.bind) & _exclusive_resources(bind))
             if place.job.priority < job.priority and (took_cpu or took_quota or took_other):
                 self._forfeited.add(place)
+        lower = [place for place in self._with_quota(job.namespace) if place.job.priority < job.priority]
+        if is_quota_held and lower:  # any of them may have lost its quota, but only one has
+            self._without_quota.add(min(lower, key=lambda place: place.job.priority))
         if own is not None and own in self._forfeited and own.node == node:
             # A job's places on a node are interchangeable, so the loss falls on the allocation that returns last.
             siblings = [place for place in self.vacated.values() if place.job is job and place.node == node]
@@ -231,6 +242,8 @@ class Replacements:
         for attempt, due_s in list(self._due_s.items()):
             if event.t > due_s and attempt in self._promised and not self._has_faults:
                 del self._due_s[attempt]
+                if _may_lose_its_node(attempt) and attempt.job.live:
+                    continue
                 yield f"{attempt} was stopped for an update, but had no replacement {PLACEMENT_S:g} s later"
         self._has_faults |= event.k == "fault"
         if event.k in ("node", "pool", "namespace"):
@@ -259,9 +272,13 @@ def _is_replaced_at_once(attempt: Attempt) -> bool:
     waits = (
         job.is_gang or "podManagementPolicy" in job.file or (strategy.get("type") == "Recreate" and len(job.live) > 1)
     )
-    may_lose_its_node = job.is_system and not changed_fields(attempt.file, job.file).isdisjoint(_SELECTS_NODES)
-    is_updated = attempt.causes == {Cause.UPDATED} and job.wants(attempt.allocation) and not may_lose_its_node
+    is_updated = attempt.causes == {Cause.UPDATED} and job.wants(attempt.allocation)
     return is_service and is_updated and not waits and strategy.get("type") != "OnDelete"
+
+
+def _may_lose_its_node(attempt: Attempt) -> bool:
+    """Return whether an update may have taken a system job off an attempt's node. A copy elsewhere then suffices."""
+    return attempt.job.is_system and not changed_fields(attempt.file, attempt.job.file).isdisjoint(_SELECTS_NODES)
 
 
 class IdleCapacity:

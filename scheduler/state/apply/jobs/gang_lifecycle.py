@@ -70,10 +70,10 @@ def check_gang(
                 why = f"{placement.allocation} cannot go to {placement.node}: {found[0]}, {found[1]}"
                 return "gang-incomplete", why
             counted.append(store.nodes.slot_of[placement.node])
-            store.jobs.workloads.add(job.id, counted[-1])
+            store.jobs.workloads.add(job.planned_group, counted[-1])
     finally:
         for slot in counted:
-            store.jobs.workloads.add(job.id, slot, -1)
+            store.jobs.workloads.add(job.planned_group, slot, -1)
     return None
 
 

@@ -8,55 +8,42 @@ Vacant ordinals keep their ended attempts, so that attempt numbers are not reuse
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 
 import numpy as np
 
 from scheduler.engine.rules import selectors, taints
 from scheduler.engine.rules.selectors import Mask
 from scheduler.model.types import ResolvedJob
-from scheduler.state.blame import WorkingOn
 from scheduler.state.capacity.holds import NOMINATED
 from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import IS_LIVE, NONE
 from scheduler.state.tables.jobs import JobRecord
 
 
-def follow_changed_nodes(store: StateStore, index: int, *, attempts_only: bool) -> bool:
-    """Update all system jobs for the nodes that the command at `index` changed.
+def changed_nodes(store: StateStore, index: int, *, attempts_only: bool) -> list[int]:
+    """Return the nodes that system jobs must follow after the command at a log index.
 
-    Args:
-        store: The state.
-        index: The command's log index.
-        attempts_only: The command changed only attempts, which cannot affect a schedulable node without taints.
-
-    Returns:
-        Whether any system job may have changed.
+    A command that changes `attempts_only` cannot affect a schedulable node without taints.
     """
-    slots = sorted(store.nodes.slots_changed_since(index - 1))
+    slots, entries = sorted(store.nodes.slots_changed_since(index - 1)), store.nodes.entries
     if attempts_only:
-        entries = store.nodes.entries
-        slots = [slot for slot in slots if not entries[slot].is_schedulable or entries[slot].all_taints()]
-    for number in sorted(store.jobs.system) if slots else ():
-        job = store.jobs.by_number[number]
-        with WorkingOn(job.id):
-            follow_nodes(store, job, slots, index)
-    return bool(slots) or not attempts_only
+        return [slot for slot in slots if not entries[slot].is_schedulable or entries[slot].all_taints()]
+    return slots
 
 
 def follow_nodes(store: StateStore, job: JobRecord, slots: Iterable[int], index: int) -> None:
     """Give the job an allocation on each given node that should have one, and stop it on the other given nodes.
 
-    If a rollout's revision could start on no node at all, that is probably a mistake. The job then keeps its nodes, so
-    the first replacement finds no place and the rollout stalls. It also gets the nodes that its stable revision
-    accepts. Otherwise each drain would cost it a copy for good.
+    A rollout that has a place on none of the nodes that it selects is *stranded*, perhaps by a mistake. The job then
+    keeps its old nodes as well, so the first replacement finds no place and the rollout stalls. It also gets the nodes
+    that its stable revision accepts. Otherwise each drain would cost it a copy for good.
     """
     pins, selected = list(job.system_slots), selected_nodes(store, job.spec)
     is_stranded, fallback = False, None
     if job.rollout.is_active:
-        is_stranded = not any(_accepts(store, job.spec, slot) for slot in np.flatnonzero(selected).tolist())
-        kept = np.array(list(job.ordinal_on), dtype=np.int64)
-        slots = dict.fromkeys([*slots, *kept[~selected[kept]].tolist()])  # it may have been stranded until now
+        is_stranded = not any(_has_place(store, job, slot) for slot in open_nodes(store, job))
+        slots = dict.fromkeys([*slots, *excluded_nodes(store, job)])  # it may have been stranded until now
         stable = store.jobs.active_specs(job)[-1]
         if is_stranded and stable.full_kind == job.spec.full_kind:
             fallback = stable
@@ -64,12 +51,11 @@ def follow_nodes(store: StateStore, job: JobRecord, slots: Iterable[int], index:
     unused = (ordinal for ordinal in vacant if not store.is_live(job.newest_row(ordinal)))
     changed = []
     for slot in slots:
-        if fallback is not None and slot not in job.ordinal_on:
+        wanted = bool(selected[slot]) and _belongs_on(store, job, slot)
+        if is_stranded and slot in job.ordinal_on:
+            wanted = not _must_leave(store, slot)
+        elif fallback is not None and not wanted:
             wanted = bool(selected_nodes(store, fallback)[slot]) and _accepts(store, fallback, slot)
-        elif is_stranded:
-            wanted = slot in job.ordinal_on and not _must_leave(store, slot)
-        else:
-            wanted = bool(selected[slot]) and _belongs_on(store, job, slot)
         if wanted == (slot in job.ordinal_on):
             continue
         ordinal = _ordinal_of_live_copy(store, job, slot) if wanted else job.ordinal_on[slot]
@@ -91,6 +77,25 @@ def follow_nodes(store: StateStore, job: JobRecord, slots: Iterable[int], index:
     store.order_stop_rows(rows, index)
     store.holds.release(job, NOMINATED, ordinals=dict.fromkeys(changed))
     store.update_pending_many(job, ordinals)
+
+
+def excluded_nodes(store: StateStore, job: JobRecord) -> list[int]:
+    """Return the job's nodes that its current revision does not select."""
+    slots = np.fromiter(job.ordinal_on, dtype=np.int64, count=len(job.ordinal_on))
+    excluded: list[int] = slots[~selected_nodes(store, job.spec)[slots]].tolist()
+    return excluded
+
+
+def open_nodes(store: StateStore, job: JobRecord) -> Iterator[int]:
+    """Yield the job's nodes that would take a new copy of its current revision."""
+    selected = selected_nodes(store, job.spec)
+    return (slot for slot in job.ordinal_on if selected[slot] and _accepts(store, job.spec, slot))
+
+
+def _has_place(store: StateStore, job: JobRecord, slot: int) -> bool:
+    """Return whether the job's allocation on a node runs, or has a place for its next attempt."""
+    ordinal, retention = job.ordinal_on[slot], store.retention
+    return retention.is_sufficient(job, ordinal, slot) and retention.matches(store.revisions.record(job, ordinal), slot)
 
 
 def selected_nodes(store: StateStore, spec: ResolvedJob) -> Mask:

@@ -50,7 +50,7 @@ def ignoring_attempts(store: StateStore, gone: Iterable[int]) -> Iterator[None]:
     with ExitStack() as stack:
         for row in dict.fromkeys(gone):
             if store.is_live(row):
-                stack.enter_context(store.jobs.workloads.without(store.job_of(row).id, store.attempts.node[row]))
+                stack.enter_context(store.jobs.workloads.without(store.group_of(row), store.attempts.node[row]))
         yield
 
 

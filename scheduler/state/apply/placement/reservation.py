@@ -502,8 +502,8 @@ def _holds_within_rules(
             slot = int(slots[first])
             holds.append(Hold(HoldKind.RESERVATION, slot, ordinal, job.version, store.nodes.entries[slot].generation))
             # Count the member as running there until this function returns, so that the next member's rules see it.
-            workloads.add(job.id, slot)
-            undo.callback(workloads.add, job.id, slot, -1)
+            workloads.add(job.planned_group, slot)
+            undo.callback(workloads.add, job.planned_group, slot, -1)
     return tuple(holds)
 
 

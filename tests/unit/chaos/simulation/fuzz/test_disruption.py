@@ -139,6 +139,25 @@ def test_only_a_higher_priority_may_take_the_place_of_a_replacement(resource, no
     assert (f"took its {resource}" in run.problems()) == (priority <= 0)
 
 
+@pytest.mark.parametrize("is_stopped", [False, True])
+def test_higher_priority_forfeits_a_place_only_if_no_quota_is_spare(is_stopped):
+    run = Run()
+    for node in ("a3", "a4"):
+        run.commit("node", do="register", node=node, state="ready", capacity={"cpu_millicores": 1000})
+    run.commit("namespace", namespace="default", quota={"allocations": 2})
+    run.submit("other", priority=1)
+    run.commit("place", do="release", job="default/other", ended_as="failed", **run.place("other", "a2"))
+    if is_stopped:
+        run.commit("job", do="stop", job="default/other", outcome="stopped")
+    for name, priority in (("urgent", 1), ("queued", 0)):
+        run.submit(name, priority=priority)
+    run.submit("web", **UPDATE)
+    run.stop(run.web)
+    run.place("urgent", "a3")
+    run.place("queued", "a4")
+    assert ("the replacement of default/web.0" in run.problems()) == is_stopped
+
+
 @pytest.mark.parametrize("resource", [{}, {"gpus": {"devices": [0]}}, {"ports": [80]}, {"volumes": {"data": True}}])
 def test_place_is_forfeited_once_a_higher_priority_has_taken_a_part_of_it(resource):
     run = Run(bound=resource)

@@ -7,7 +7,7 @@ import pytest
 
 from chaos.faults.steps import Step
 from chaos.simulation.fuzz.oracles import convergence
-from chaos.simulation.fuzz.oracles.affinity import REQUIRED, AffinityModel, check_affinity
+from chaos.simulation.fuzz.oracles.affinity import ANYWHERE, REQUIRED, AffinityModel, check_affinity
 from chaos.simulation.fuzz.oracles.catalogs import CatalogOracle
 from chaos.simulation.fuzz.oracles.clocks import check_cluster_time
 from chaos.simulation.fuzz.oracles.holds import check_placeholders
@@ -566,6 +566,34 @@ def test_removed_node_is_not_a_topology_domain_until_it_registers_again(tmp_path
         made.emit("n1", "place", do="bind", allocation=f"default/even.{index}", epoch=index, node="a1", index=index)
     (failure,) = check_affinity(made.trace(tmp_path), company)
     assert "at index 5" in failure.detail
+
+
+@pytest.mark.parametrize(
+    ("held", "node", "is_allowed"), [(True, "a1", True), (False, "a1", False), (True, "a2", False)]
+)
+def test_spread_is_waived_only_for_the_return_to_a_held_place(tmp_path, held, node, is_allowed):
+    rule = {"topologyKey": "zone", "maxSkew": 1, "whenUnsatisfiable": "DoNotSchedule"}
+    files = {"default/even": {"topologySpreadConstraints": [rule | {"labelSelector": {"matchLabels": {}}}]}}
+    company = AffinityModel(files, {name: {"zone": name, "skerry/pool": "default"} for name in ("a1", "a2", "a3")})
+    made = TraceBuilder()
+    made.start("n1", "00000001")
+    made.emit("n1", "node", do="removed", node="a3", index=1)
+    for index, where in ((2, "a1"), (3, "a2"), (4, "a1")):
+        made.emit("n1", "place", do="bind", allocation=f"default/even.{index}", epoch=index, node=where, index=index)
+    made.emit("n1", "node", do="register", node="a3", index=5)
+    kept = {"held": {"cpu_millicores": 100}} if held else {}
+    made.emit("n1", "place", do="release", allocation="default/even.4", epoch=4, node="a1", index=6, **kept)
+    made.emit("n1", "place", do="bind", allocation="default/even.4", epoch=7, node=node, index=7)
+    assert (not check_affinity(made.trace(tmp_path), company)) == is_allowed
+
+
+def test_place_that_is_reserved_anywhere_raises_the_minimum_of_only_one_domain():
+    rule = {"topologyKey": "zone", "maxSkew": 1, "whenUnsatisfiable": "DoNotSchedule"}
+    files = {"default/even": {"topologySpreadConstraints": [rule | {"labelSelector": {"matchLabels": {}}}]}}
+    company = AffinityModel(files, {name: {"zone": name, "skerry/pool": "default"} for name in ("a1", "a2", "a3")})
+    placed, reserved = [("default/even", "a1")], ("default/even", ANYWHERE)
+    assert company.violation("default/even", "a1", placed, [reserved])
+    assert not company.violation("default/even", "a1", placed, [reserved, reserved])
 
 
 def test_missed_or_duplicated_watch_event_is_reported(tmp_path):

@@ -13,6 +13,7 @@ from chaos.simulation.fuzz.oracles.placement import may_wait_for_places
 from chaos.simulation.mutations import apply_mutations
 from scheduler.explain.placement import explain, why_not_placed
 from scheduler.model import commands
+from scheduler.model.networking.network import ClusterNetwork
 from scheduler.model.types import Gpus, Taint, TaintEffect
 from scheduler.planner.planner import Planner
 from scheduler.state import views
@@ -39,6 +40,11 @@ WEB = "default/web"
 SERVICES = [kind for kind, fields in KINDS.items() if fields.get("kind") != "batch"]
 VOLUME = {"volumes": [{"name": "v", "local": {"name": "data"}}], "volumeMounts": [{"name": "v", "mountPath": "/data"}]}
 PORT = {"ports": [{"name": "http", "containerPort": 8080, "hostPort": 8080}]}
+SPREAD = {
+    "topologySpreadConstraints": [
+        {"labelSelector": {"matchLabels": {"skerry/job": "web"}}, "topologyKey": "skerry/node", "maxSkew": 1}
+    ]
+}
 TAINT = Taint("dedicated", "", TaintEffect.NO_SCHEDULE)
 
 
@@ -253,9 +259,10 @@ def test_copy_does_not_leave_a_cordoned_node_if_that_would_exceed_its_skew() -> 
 def test_anti_affinity_sees_the_labels_that_the_same_update_adds() -> None:
     apart = {"labelSelector": {"matchLabels": {"app": "web"}}, "topologyKey": "skerry/node"}
     rules = {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [apart]}}
-    world = Cluster(spec(cpu=100, replicas=2))
-    world.submit(spec(cpu=100, replicas=2, labels={"app": "web"}, affinity=rules))
-    assert not stopping(world)
+    fields = {"replicas": 2, "strategy": {"rollingUpdate": {"maxUnavailable": 2}}}
+    world = Cluster(spec(cpu=100, **fields))
+    world.submit(spec(cpu=100, **fields, labels={"app": "web"}, affinity=rules))
+    assert (finish(world), live(world, "web")) == (["web.0"], 2)
 
 
 @pytest.mark.parametrize(("members", "running"), [(3, 3), (4, 1)])
@@ -459,8 +466,7 @@ def test_oracle_notices_capacity_that_stays_charged_without_a_successor(mutation
 def test_no_service_loses_a_copy_to_random_updates_and_later_jobs(seed: int) -> None:
     rng, world = Random(seed), two_nodes(quota=Random(seed).choice([1500, 2000, 9000]))
     world.register("a3", cpu=rng.choice([400, 1000]))
-    spread = {"labelSelector": {"matchLabels": {"skerry/job": "web"}}, "topologyKey": "skerry/node", "maxSkew": 1}
-    traits = [{}, {}, PORT, affinity("podAntiAffinity", "web"), {"topologySpreadConstraints": [spread]}]
+    traits = [{}, {}, PORT, affinity("podAntiAffinity", "web"), SPREAD]
     fields = KINDS[rng.choice([kind for kind in SERVICES if kind != "system"])] | {"replicas": rng.randint(2, 3)}
     world.submit(spec(cpu=rng.choice([200, 400]), **fields, **rng.choice(traits)))
     finish(world)
@@ -838,8 +844,178 @@ def test_large_job_reserves_the_node_that_it_moves_to(monkeypatch: pytest.Monkey
     assert world.settle() + finish(world) == ["web.0"]
 
 
+def test_large_job_keeps_its_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(retention, "OWNERS_MAX", 1)
+    fields = {"cpu": 10, "replicas": 4, **RECREATE}
+    world = Cluster(spec(**fields), spec("later", 10, replicas=4), network=ClusterNetwork("10.8.0.0/16", 29))
+    world.submit(spec(release=2, **fields))
+    finish(world)
+    assert (live(world, "web"), live(world, "later")) == (4, 1)
+
+
+def test_large_job_keeps_its_anti_affinity(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(retention, "OWNERS_MAX", 1)
+    fields = {"cpu": 10, "replicas": 2, **RECREATE}
+    world = Cluster(spec(**fields), spec("later", 10, priority=0, **affinity("podAntiAffinity", "web")))
+    world.submit(spec(release=2, **fields))
+    world.ends("default/web.0", STOPPED)
+    world.ends("default/web.1", STOPPED)
+    assert world.settle() == ["web.0", "web.1"]
+
+
+def test_promised_place_of_a_surplus_copy_outlasts_an_update_that_waits() -> None:
+    world = two_nodes(spec(cpu=400, replicas=2, **on("a1")), spec("neighbour", 900, **on("a2")), spec("later", 300))
+    world.submit(spec(cpu=800, release=2, **on("a1")))
+    world.submit(spec(cpu=800, release=3, **on("a2")))
+    world.ends("default/web.1", STOPPED)
+    assert world.settle() + finish(world) == ["web.0"]
+
+
+def test_copy_that_waits_for_its_turn_keeps_its_own_place_through_an_update() -> None:
+    world = two_nodes(spec(cpu=100, **ORDERED, **on("a2")))
+    world.submit(spec(cpu=100, release=2, **ORDERED, **on("a1")))
+    stop_all(world)
+    world.ends("default/web.0", BAD)
+    world.submit(spec(cpu=100, release=3, **ORDERED, **on("a1")))
+    world.submit(spec("later", 100, **on("a1"), **affinity("podAntiAffinity", "web")))
+    assert "later.0" not in world.settle()
+
+
+# A system job moves to other nodes
+
+STRATEGIES = pytest.mark.parametrize("strategy", [{}, RECREATE], ids=["rolling", "recreate"])
+
+
+def nodes_of(world: Cluster) -> list[str]:
+    store = world.state.store
+    return [store.nodes.names[slot] for slot in store.jobs.by_id[WEB].per_node]
+
+
+@STRATEGIES
+def test_system_job_stays_until_its_new_node_has_room(strategy: dict[str, Any]) -> None:
+    world = two_nodes(spec(kind="system", **on("a1"), **strategy), spec("neighbour", 900, **on("a2")))
+    world.submit(spec(kind="system", **on("a2"), **strategy))
+    assert (finish(world), nodes_of(world)) == ([], ["a1"])
+    assert "needs a2: free 500m more cpu on a2" in why(world)
+    assert "remove the selector" not in why(world)
+    world.ends("default/web.0", BAD)
+    assert finish(world) == ["web.0"]
+    world.submit(spec("later", 600, **on("a2")))
+    world.stop("neighbour")
+    finish(world)
+    assert (nodes_of(world), why(world), live(world, "later")) == (["a2"], "", 0)
+
+
+@STRATEGIES
+def test_system_job_preempts_on_its_new_node_before_it_leaves(strategy: dict[str, Any]) -> None:
+    world = two_nodes(spec(kind="system", **on("a1"), **strategy), spec("low", 900, priority=-1, **on("a2")))
+    world.submit(spec(kind="system", **on("a2"), **strategy))
+    world.settle()
+    assert stopping(world) == ["default/low.0"]
+    finish(world)
+    assert nodes_of(world) == ["a2"]
+
+
+@STRATEGIES
+def test_system_job_takes_its_quota_to_its_new_node(strategy: dict[str, Any]) -> None:
+    world = two_nodes(spec(kind="system", **on("a1"), **strategy), quota=600)
+    world.submit(spec("later", 100))
+    world.submit(spec(kind="system", **on("a2"), **strategy))
+    stop_all(world)
+    assert world.state.store.placeholders.held_quota("default")["cpu"] == 600
+    assert (finish(world), nodes_of(world)) == (["web.1"], ["a2"])
+
+
+def test_waiting_recreate_starts_the_old_revision_on_a_new_node() -> None:
+    world = Cluster(spec(kind="system", **RECREATE), spec("neighbour", 400))
+    world.submit(spec(cpu=700, release=2, kind="system", **RECREATE))
+    world.register("a2", cpu=1000)
+    assert (finish(world), running_releases(world)) == (["web.1"], {"1"})
+
+
+# Affinity and spread
+
+
+@pytest.mark.parametrize("strategy", [{"strategy": {"canary": 1}}, {"strategy": {"type": "OnDelete"}}])
+@pytest.mark.parametrize("change", ["rule", "label"])
+def test_new_revision_does_not_repel_the_neighbour_of_an_old_copy(change: str, strategy: dict[str, Any]) -> None:
+    term = {"labelSelector": {"matchLabels": {"tier": "new"}}, "topologyKey": "skerry/node"}
+    avoids_label = {"affinity": {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}}}
+    world = two_nodes(spec(replicas=2, **strategy), spec("db", 400, **on("a1"), **avoids_label))
+    changed = affinity("podAntiAffinity", "db") if change == "rule" else {"labels": {"tier": "new"}}
+    world.submit(spec(replicas=2, **strategy, **changed))
+    finish(world)
+    world.state = restored(world.state)
+    world.planner = Planner(world.state)
+    world.ends("default/db.0", BAD)
+    assert finish(world) == ["db.0"]
+
+
+def test_new_copy_is_not_placed_beside_an_old_one_that_forbids_it() -> None:
+    fields = {"cpu": 100, "replicas": 2, "strategy": {"rollingUpdate": {"maxSurge": 1, "maxUnavailable": 0}}}
+    world = two_nodes(spec(**fields, **affinity("podAntiAffinity", "web")))
+    world.submit(spec(**fields))
+    assert finish(world) == []
+    world.register("a3", cpu=1000)
+    finish(world)
+    assert not world.state.store.jobs.by_id[WEB].rollout.is_active
+
+
+def test_old_copy_leaves_the_node_of_a_new_one_with_anti_affinity_alone() -> None:
+    world = Cluster(spec(cpu=300, replicas=3))
+    world.register("a2", cpu=4000)
+    world.submit(spec(cpu=300, replicas=3, **affinity("podAntiAffinity", "web")))
+    world.ends("default/web.2", BAD)
+    world.settle(20_000)
+    finish(world)
+    assert world.state.store.jobs.by_id[WEB].per_node == {0: 2, 1: 1}
+
+
+def test_deleted_copy_has_the_rules_of_the_new_revision() -> None:
+    fields = {"cpu": 100, "replicas": 2, "strategy": {"type": "OnDelete"}}
+    world = two_nodes(spec(**fields))
+    world.submit(spec(**fields, **affinity("podAntiAffinity", "db")))
+    world.lose("a1")
+    finish(world)
+    world.submit(spec("db", 100))
+    assert (finish(world), live(world, "db")) == ([], 0)
+
+
+def test_copies_return_after_a_reboot_although_a_full_node_has_raised_their_skew() -> None:
+    world = Cluster(spec(cpu=300, replicas=2, **SPREAD))
+    world.register("a2", cpu=100)
+    world.register("a1", cpu=1000, boot="b2")
+    assert finish(world) == ["web.0", "web.1"]
+
+
+def test_batch_update_that_adds_a_spread_rule_follows_it() -> None:
+    world = Cluster(spec(cpu=300, replicas=2, kind="batch"))
+    world.register("a2", cpu=1000)
+    world.submit(spec(cpu=300, replicas=2, kind="batch", **SPREAD))
+    world.register("a3", cpu=100)
+    world.cordon("a2")
+    stop_all(world)
+    world.settle()
+    assert live(world, "web") < 2
+
+
+def test_copy_with_a_place_does_not_count_as_down_while_a_stopping_sibling_repels_it() -> None:
+    fields = {"cpu": 300, "replicas": 3, "strategy": {"rollingUpdate": {"maxUnavailable": 3}}}
+    world = Cluster(spec(**fields))
+    world.register("a2", cpu=1000)
+    world.ends("default/web.2", BAD)
+    world.submit(spec(**fields, **affinity("podAntiAffinity", "web")))
+    for _ in range(2):
+        finish(world)
+    assert live(world, "web") == 3
+
+
+# Random updates and events
+
+
 def _submit_random(world: Cluster, rng: Random, release: int, fields: dict[str, Any]) -> None:
-    traits = rng.choice([{}, {}, {}, PORT, on("a1"), on("a2")])
+    rules = [affinity("podAntiAffinity", "web"), affinity("podAntiAffinity", "db"), SPREAD, {"labels": {"a": "b"}}]
+    traits = rng.choice([{}, {}, {}, PORT, on("a1"), on("a2"), *rules])
     world.submit(spec(cpu=rng.choice([100, 200, 300, 400, 600, 900]), release=release, **fields, **traits))
 
 
@@ -851,12 +1027,18 @@ def test_no_service_loses_a_copy_to_an_update_and_other_events(seed: int, monkey
         monkeypatch.setattr(replacements, "STEP_MAX", 2)
         monkeypatch.setattr(replacements, "TOGETHER_MAX", 2)
     world, kind = two_nodes(quota=rng.choice([0, 1200, 1600, 4000])), rng.choice(SERVICES)
-    before, after = (KINDS[kind] | {"kind": "service", "replicas": rng.randint(1, 4)} for _ in range(2))
+    before, after = (KINDS[kind] | {"replicas": rng.randint(1, 4)} for _ in range(2))
+    if kind == "system":
+        before = after = KINDS[kind] | rng.choice([{}, RECREATE])
+    elif "gang" in kind:  # a gang that grows cannot restart unless the added members fit too
+        after["replicas"] = min(before["replicas"], after["replicas"])
     world.submit(spec(cpu=rng.choice([100, 200, 300]), **before))
+    world.submit(spec("db", rng.choice([100, 700]), **on("a1")))
     finish(world)
+    needed = {"web": min(live(world, "web"), after.get("replicas", 1)), "db": live(world, "db")}
     _submit_random(world, rng, 2, after)
     for step in range(3, 7):
-        event, store = rng.choice(["later job", "update", "exit", "crash", "pass"]), world.state.store
+        event, store = rng.choice(["later job", "update", "exit", "crash", "reboot", "pass"]), world.state.store
         running = [row for rows in store.nodes.rows for row in rows if not store.attempts.stop_index[row]]
         if event == "later job":
             world.submit(
@@ -869,7 +1051,9 @@ def test_no_service_loses_a_copy_to_an_update_and_other_events(seed: int, monkey
             world.ends(rng.choice(stopping(world)), STOPPED)
         elif event == "crash" and running:
             world.ends(store.allocation_of(rng.choice(running)), BAD)
+        elif event == "reboot":
+            world.register(rng.choice(["a1", "a2"]), cpu=1000, boot=f"b{step}")
         assert not check_placeholders(world.state.store)
     for _ in range(3):
         finish(world)
-    assert live(world, "web") >= min(before["replicas"], after["replicas"])
+    assert all(live(world, name) >= count for name, count in needed.items())
