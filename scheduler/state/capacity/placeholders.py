@@ -299,7 +299,7 @@ class Placeholders:
 
     def _has_met_its_rules(self, job: JobRecord, ordinal: int) -> bool:
         """Return whether an allocation ran in its place with this revision, or a rollout reserved the place for it."""
-        if job.replaces or job.spec.gang:  # the first has yet to be checked, and the second is checked as a whole
+        if job.replaces or (job.spec.gang and len(job.pending) > 1):  # members that start together are checked afresh
             return False
         row, reserves = job.newest_row(ordinal), job.spec.workload.kind != "batch" and not job.spec.update.on_delete
         return reserves or (row != NONE and self._attempts.version[row] >= job.revision_start)

@@ -988,6 +988,13 @@ def test_copies_return_after_a_reboot_although_a_full_node_has_raised_their_skew
     assert finish(world) == ["web.0", "web.1"]
 
 
+def test_gang_member_returns_although_a_full_node_has_raised_its_skew() -> None:
+    world = Cluster(spec(cpu=300, **KINDS["gang"], **SPREAD))
+    world.register("a2", cpu=100)
+    world.ends("default/web.1", BAD)
+    assert finish(world) == ["web.1"]
+
+
 def test_batch_update_that_adds_a_spread_rule_follows_it() -> None:
     world = Cluster(spec(cpu=300, replicas=2, kind="batch"))
     world.register("a2", cpu=1000)
