@@ -40,7 +40,8 @@ from scheduler.state.apply.placement.reservation import is_delayed
 from scheduler.state.capacity import system_claims
 from scheduler.state.capacity.free import Claim, FreeCapacity
 from scheduler.state.capacity.holds import HoldKind, Reservation
-from scheduler.state.capacity.placeholders import SHARED, Placeholder
+from scheduler.state.capacity.placeholders import Placeholder
+from scheduler.state.capacity.places import SHARED
 from scheduler.state.capacity.precedence import Waiter
 from scheduler.state.capacity.replacements import nodes_with_room
 from scheduler.state.cluster_state import ClusterState

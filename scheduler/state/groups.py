@@ -16,7 +16,7 @@ from msgspec import Struct
 
 from scheduler.engine.rules.domain_counts import WorkloadGroup
 from scheduler.state.capacity.placeholders import Placeholders
-from scheduler.state.capacity.places import COPY
+from scheduler.state.capacity.places import COPY, SHARED
 from scheduler.state.pages import Int64s
 from scheduler.state.revisions import AllocationRevisions
 from scheduler.state.tables.allocations import NONE, AttemptTable
@@ -46,7 +46,8 @@ class RevisionGroups(Struct, frozen=True):
         earlier = [revision for revision, spec in specs.items() if not spec.is_grouped_with(job.spec)]
         if not earlier and not len(job.groups):
             return
-        held = [one for one in self.placeholders.of_job(job) if one.is_charged and COPY in one.place]
+        owned = (one for one in self.placeholders.of_job(job) if one.ordinal != SHARED)
+        held = [one for one in owned if one.is_charged and COPY in one.place]
         for placeholder in held:
             workloads.hold(job.group_of(placeholder.ordinal), placeholder.slot, -1)
 

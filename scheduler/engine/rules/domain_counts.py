@@ -149,6 +149,12 @@ class CountQuery(Struct, frozen=True):
     """Only groups with one of these index keys can count. None means any group."""
     counts_held: bool = False
     """Whether places that are held for workloads count too. They do for rules that repel, but attract nothing."""
+    shared_except: str | None = None
+    """If set, the places that jobs share among their workloads count too, apart from those of this job."""
+
+    def counts_shared(self, job: str) -> bool:
+        """Return whether a job's shared places count."""
+        return self.shared_except not in (None, job)
 
 
 class DomainCounter:
@@ -210,6 +216,8 @@ class WorkloadIndex:
         """Hypothetical workloads, which the groups do not count: job -> slot -> number."""
         self._held: dict[str, NodeCounts] = {}
         """By job, the places that are held for its workloads."""
+        self._shared: dict[str, NodeCounts] = {}
+        """The same for places that any workload of the job may take. They must not repel these."""
         self._counters: dict[Hashable, DomainCounter] = {}
         self._cells = 0
         self._counters_by_job: dict[str, list[tuple[DomainCounter, int]]] = {}
@@ -234,11 +242,11 @@ class WorkloadIndex:
             self._groups[job] = group
             return False
         if old is not None:
-            if old.counts or job in self._held:  # its workloads were counted under the old labels and rules
+            if old.counts or self._holds_places(job):  # its workloads were counted under the old labels and rules
                 self._drop_counters()
             self.drop(job)
         self._groups[job] = group
-        if group.counts or job in self._held:
+        if group.counts or self._holds_places(job):
             self._active[job] = None
         for key in group.index_keys():
             self._jobs_by_key.setdefault(key, {})[job] = None
@@ -332,7 +340,10 @@ class WorkloadIndex:
         self._active[job] = None
 
     def _has_workloads(self, job: str) -> bool:
-        return bool(self._groups[job].counts) or job in self._hypothetical or job in self._held
+        return bool(self._groups[job].counts) or job in self._hypothetical or self._holds_places(job)
+
+    def _holds_places(self, job: str) -> bool:
+        return job in self._held or job in self._shared
 
     def counters_of(self, job: str) -> Sequence[tuple[DomainCounter, int]]:
         """Return (counter, weight) for each counter that the job's workloads count in."""
@@ -372,14 +383,16 @@ class WorkloadIndex:
                 del self._hypothetical[job]
         self.record_change(job, (slot,), number)
 
-    def hold(self, job: str, slot: int, number: int) -> None:
+    def hold(self, job: str, slot: int, number: int, *, is_shared: bool = False) -> None:
         """Count places that are held for a job's workloads on a node. `number` may be negative."""
-        held = self._held.setdefault(job, NodeCounts())
+        by_job = self._shared if is_shared else self._held
+        held = by_job.setdefault(job, NodeCounts())
         held.add(slot, number)
         if not held:
-            del self._held[job]
+            del by_job[job]
         for counter, weight in self.counters_of(job) if self._counters else ():
-            counter.add(slot, number * weight * counter.query.counts_held)
+            if counter.query.counts_shared(job) if is_shared else counter.query.counts_held:
+                counter.add(slot, number * weight)
         self.record_change(job, ())
 
     @contextmanager
@@ -434,7 +447,8 @@ class WorkloadIndex:
         for job in self._candidate_jobs(query):
             if weight := query.weigh(self._groups[job]):
                 held: Mapping[int, int] = self._held.get(job, {}) if query.counts_held else {}
-                for counts in (self.counts(job), self._hypothetical.get(job, {}), held):
+                shared: Mapping[int, int] = self._shared.get(job, {}) if query.counts_shared(job) else {}
+                for counts in (self.counts(job), self._hypothetical.get(job, {}), held, shared):
                     for slot, number in counts.items():
                         counter.add(slot, weight * number)
                 if job in self._counters_by_job:

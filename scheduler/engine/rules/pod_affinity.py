@@ -32,6 +32,7 @@ class IncomingWorkload(Struct, frozen=True, gc=False):
     namespace: str
     labels: Mapping[str, str]
     rules: PodAffinityRules = PodAffinityRules()
+    job: str = ""
     group: str = ""
     """The group that it will count in, if that is not its job's. See `WorkloadIndex.split`."""
 
@@ -144,7 +145,9 @@ def anti_affinity_filters(new: IncomingWorkload, context: AffinityContext) -> li
     found = []
     for number, term in enumerate(new.rules.required_anti):
         weigh = _weigh_matches(term, new, context.namespaces)
-        query = CountQuery(("apart", id(new), number), new, weigh, _index_keys(term, new), counts_held=True)
+        query = CountQuery(
+            ("apart", id(new), number), new, weigh, _index_keys(term, new), counts_held=True, shared_except=new.job
+        )
         found.append(_empty_domains(query, term.topology_key, context))
     return found
 
@@ -155,7 +158,7 @@ def existing_anti_affinity_filters(new: IncomingWorkload, context: AffinityConte
     for key in _topologies_of_others("repels", new, context):
         index_keys = [(target, key) for target in targets_for("repels", new.namespace, new.labels)]
         weigh = _weigh_anti_affinity(new, key, context.namespaces)
-        query = CountQuery(("opposed", id(new), key), new, weigh, index_keys, counts_held=True)
+        query = CountQuery(("opposed", id(new), key), new, weigh, index_keys, counts_held=True, shared_except=new.job)
         found.append(_empty_domains(query, key, context))
     return found
 

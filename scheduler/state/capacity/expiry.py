@@ -10,7 +10,8 @@ from functools import cache, partial
 from typing import Final
 
 from scheduler.state.apply.placement.checks import check_constraints
-from scheduler.state.capacity.placeholders import SHARED, Placeholder
+from scheduler.state.capacity.placeholders import Placeholder
+from scheduler.state.capacity.places import SHARED
 from scheduler.state.evaluations import due_ms
 from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import NONE

@@ -23,13 +23,11 @@ from msgspec.structs import replace
 from scheduler.engine.rules.resources import Amounts
 from scheduler.engine.usage import Usage
 from scheduler.state.capacity import places
-from scheduler.state.capacity.places import NOTHING, Charge, Ledger, Place, Tables
+from scheduler.state.capacity.places import NOTHING, SHARED, Charge, Ledger, Place, Tables
 from scheduler.state.pages import NamedRows, Section
 from scheduler.state.tables.allocations import NONE
 from scheduler.state.tables.jobs import JobRecord
 
-SHARED: Final = -2
-"""The ordinal of a placeholder that belongs to its job as a whole."""
 LENT_MAX: Final = 256
 """A search of all nodes is lent at most this many shared placeholders, and as many of lower priorities."""
 LENT_FIRST: Final = 8

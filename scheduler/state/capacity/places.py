@@ -23,7 +23,11 @@ from typing import Final
 import numpy as np
 from msgspec import Struct
 
+from scheduler.engine.constraints import namespace_labels
+from scheduler.engine.rules import pod_affinity
+from scheduler.engine.rules.domain_counts import all_admit
 from scheduler.engine.rules.gpus import WHOLE
+from scheduler.engine.rules.pod_affinity import AffinityContext
 from scheduler.engine.rules.resources import port_number
 from scheduler.engine.rules.selectors import Int64s, Mask
 from scheduler.model.networking.catalog import DYNAMIC_PORTS
@@ -38,6 +42,8 @@ from scheduler.state.tables.volumes import VolumeTable, claims_of
 Place = Mapping[str, int]
 """It has no zeros."""
 NOTHING: Final[Place] = {}
+SHARED: Final = -2
+"""The ordinal of a place that belongs to its job as a whole."""
 ADDRESS: Final = "address:"
 COPY: Final = "copy:"
 DYNAMIC: Final = "dynamic-ports:"
@@ -92,9 +98,9 @@ def useful_part(place: Place, job: JobRecord, ordinal: int, count: int = 1) -> P
     return {**common(place, times(requested(job, ordinal), count)), **devices}
 
 
-def shareable(place: Place) -> Place:
-    """Return the part of a place that stands for no particular copy, and so repels nothing and writes no volume."""
-    return {key: amount for key, amount in place.items() if not key.startswith((COPY, VOLUME))}
+def without(place: Place, *kinds: str) -> Place:
+    """Return a place without some kinds of key, such as `VOLUME`."""
+    return {key: amount for key, amount in place.items() if not key.startswith(kinds)}
 
 
 def fit_count(place: Place, job: JobRecord, limit: int) -> int:
@@ -184,12 +190,27 @@ class Ledger:
             elif key == ADDRESS:
                 nodes.hold_addresses(slot, sign * amount)
             elif key == COPY:
-                count = self._jobs.workloads.add if charge.runs else self._jobs.workloads.hold
-                count(job.id if job.replaces else job.group_of(charge.ordinal), slot, sign * amount)
+                self._add_copies(charge, sign * amount)
             elif key == DYNAMIC:
                 nodes.add_dynamic(slot, job.namespace, sign * amount)
             else:
                 self._add_named(charge, kind + separator, name, sign * amount)
+
+    def _add_copies(self, charge: Charge, number: int) -> None:
+        job, workloads = charge.job, self._jobs.workloads
+        group = job.id if job.replaces else job.group_of(charge.ordinal)
+        if charge.runs:
+            workloads.add(group, charge.slot, number)
+        else:
+            workloads.hold(group, charge.slot, number, is_shared=charge.ordinal == SHARED)
+
+    def is_repelled(self, job: JobRecord, slot: int) -> bool:
+        """Return whether anti-affinity, in either direction, keeps a job off a node."""
+        if not self._jobs.depends_on_workloads(job):
+            return False
+        context = AffinityContext(self._nodes.topology(), self._jobs.workloads, namespace_labels)
+        rules = pod_affinity.anti_affinity_filters, pod_affinity.existing_anti_affinity_filters
+        return not all(all_admit(rule(job.incoming, context), slot) for rule in rules)
 
     def _add_named(self, charge: Charge, kind: str, name: str, amount: int) -> None:
         nodes, slot = self._nodes, charge.slot

@@ -27,7 +27,8 @@ from scheduler.state.blame import WorkingOn, blame
 from scheduler.state.capacity import places
 from scheduler.state.capacity.free import Claim, FreeCapacity
 from scheduler.state.capacity.holds import ALL_KINDS, NOMINATED, Hold, HoldKind, Holds, Reservation
-from scheduler.state.capacity.placeholders import SHARED, Placeholder, Placeholders
+from scheduler.state.capacity.placeholders import Placeholder, Placeholders
+from scheduler.state.capacity.places import SHARED
 from scheduler.state.capacity.spare import reduced_claims
 from scheduler.state.estimates import NEVER, Estimates
 from scheduler.state.tables.allocations import NONE

@@ -28,8 +28,7 @@ from scheduler.model.types import GANG_MAX
 from scheduler.state.apply.placement.checks import check_node_rules
 from scheduler.state.capacity import places
 from scheduler.state.capacity.holds import NOMINATED
-from scheduler.state.capacity.placeholders import SHARED
-from scheduler.state.capacity.places import COPY, NOTHING, Charge, Place
+from scheduler.state.capacity.places import COPY, NOTHING, SHARED, VOLUME, Charge, Place
 from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import NONE
 from scheduler.state.tables.jobs import JobRecord
@@ -75,6 +74,9 @@ def find(store: StateStore, job: JobRecord, chosen: Int64s, others: Int64s, now_
     search = _Search(store, job, now_ms)
     if not job.spec.update.is_rolling:
         return _find_all(store, job, search, chosen, rest)
+    if job.spec.rules.pod_affinity.required_anti and store.retention.shares_with_earlier_revision(job):
+        # Shared places do not repel the job's own copies. A replacement must not end up where others are about to go.
+        return Found(chosen[:0])
     examined, allowed = rest[:STEP_MAX].tolist(), np.setdiff1d(chosen, rest, assume_unique=True)
     with search.begin():
         waiting = [ordinal for ordinal in examined if not search.add([ordinal])]
@@ -158,11 +160,21 @@ def _changes_only_amounts(store: StateStore, job: JobRecord) -> bool:
 
 def _growth_by_node(store: StateStore, job: JobRecord, count: int) -> list[Charge] | None:
     """Return the amounts and the quota that `count` copies need beyond the live ones, or None if too few are free."""
-    view, attempts, rows = cluster_view(store, ()), store.attempts, job.newest[job.newest != NONE]
+    attempts, rows = store.attempts, job.newest[job.newest != NONE]
     rows = rows[attempts.awaited(rows)]
     if not (job.spec.gang or store.placeholders.has(job)):  # the other copies are down anyway
         count = int((attempts.ordinal.gather(rows) < job.replicas).sum())
-    need = np.array(store.nodes.vector(job.need))
+    freed = places.times(attempts.usage(rows.item(0)), len(rows)) if len(rows) else NOTHING
+    balance = {name: -amount for name, amount in freed.items()}
+    by_slot = _lacking_by_node(store, job, rows, count)
+    if by_slot is None or store.namespaces.shortfalls(job.namespace, job.usage, count, held=balance):
+        return None
+    return _as_charges(store, job, rows, by_slot, places.minus(places.times(job.usage, count), freed))
+
+
+def _lacking_by_node(store: StateStore, job: JobRecord, rows: Int64s, count: int) -> list[Place] | None:
+    """Spread `count` copies over the nodes, and return what each node must add to the attempts that they replace."""
+    view, attempts, need = cluster_view(store, ()), store.attempts, np.array(store.nodes.vector(job.need))
     had, slots = np.zeros_like(view.used), attempts.node.gather(rows)
     np.add.at(had.T, slots, attempts.vectors(rows, view.resources).T)
     left, copies = np.subtract(view.capacity, view.used) + had, np.bincount(slots, minlength=len(view))
@@ -170,26 +182,35 @@ def _growth_by_node(store: StateStore, job: JobRecord, count: int) -> list[Charg
     room *= view.ready & _suitable(store, job)
     if job.ports or job.is_system or not job.is_plain or store.jobs.depends_on_workloads(job):
         room = np.minimum(room, copies)  # amounts do not tell whether another node would do
-    freed = places.times(attempts.usage(rows.item(0)), len(rows)) if len(rows) else NOTHING
-    balance = {name: -amount for name, amount in freed.items()}
-    if room.sum() < count or store.namespaces.shortfalls(job.namespace, job.usage, count, held=balance):
+    if room.sum() < count:
         return None
     staying = np.minimum(room, copies)
     spare = room - staying
     moving = (count - staying.sum() - spare.cumsum() + spare).clip(0, spare)
     lacking = (need[:, None] * (staying + moving) - had).T.tolist()
-    growth = [
-        Charge(job, SHARED, slot, dict(zip(view.resources, one, strict=True))) for slot, one in enumerate(lacking)
-    ]
+    return [places.minus(dict(zip(view.resources, amounts, strict=True)), NOTHING) for amounts in lacking]
+
+
+def _as_charges(store: StateStore, job: JobRecord, rows: Int64s, by_slot: list[Place], growth: Place) -> list[Charge]:
+    """Return the placeholders for what a job's live attempts lack by node, and for the `growth` of its quota."""
+    attempts = store.attempts
+    if job.is_system:  # it shares nothing between nodes
+        charges = [Charge(job, ordinal, slot, by_slot[slot]) for slot, ordinal in job.ordinal_on.items()]
+        quota = {attempts.ordinal[row]: places.minus(job.usage, attempts.usage(row)) for row in rows.tolist()}
+    else:
+        charges = [Charge(job, SHARED, slot, place) for slot, place in enumerate(by_slot)]
+        quota = {SHARED: growth}
     if store.namespaces.has_quota(job.namespace):
-        growth.append(Charge(job, SHARED, NONE, places.minus(places.times(job.usage, count), freed)))
-    return [replace(one, place=place) for one in growth if (place := places.minus(one.place, NOTHING))]
+        charges += [Charge(job, ordinal, NONE, place) for ordinal, place in quota.items()]
+    return [charge for charge in charges if charge.place]
 
 
 def _need_nothing(store: StateStore, job: JobRecord, ordinals: Int64s) -> Mask:
     """Return which allocations have never been placed, or certainly inherit all that they need."""
     attempts, rows = store.attempts, job.newest[ordinals]
-    needs_nothing: Mask = (rows == NONE) & (job.spec.update.is_rolling or not (job.spec.gang or job.is_system))
+    starts_alone = job.spec.update.is_rolling or not (job.spec.gang or job.is_system)
+    # With gaps, a scale-down may have kept such an allocation instead of a copy whose place it is about to get.
+    needs_nothing: Mask = (rows == NONE) & (starts_alone and not job.gaps)
     is_over_quota = store.namespaces.shortfalls(job.namespace, job.usage, 0)
     if is_over_quota or store.jobs.depends_on_workloads(job) or has_local_volumes(job.spec.workload.task):
         return needs_nothing
@@ -286,6 +307,8 @@ class _Search:
             found = self._assume_all(ordinals, optional)
         if found is None:
             return False
+        if job.is_pinned:  # an allocation that found no place keeps what it has
+            had = {charge.ordinal: had[charge.ordinal] for charge in found}
         has_quota = self._store.namespaces.has_quota(job.namespace)
         if has_quota and not self._add_quota(found, had, places.by_slot(spare).get(NONE, NOTHING)):
             return False
@@ -335,10 +358,10 @@ class _Search:
             return False
         if store.retention.is_sufficient(job, ordinal, store.placeholders.slot_of(job, ordinal)):
             return False
-        if row == NONE:
+        if row == NONE and not job.gaps:
             return job.is_system  # one full node must not hold up the others
         with store.placeholders.lent(job, (ordinal,), self._left_to_the_job):
-            if store.attempts.lost_index[row] and store.attempts.node[row] in nodes_with_room(store, job, ordinal):
+            if store.is_live(row) and store.attempts.node[row] in nodes_with_room(store, job, ordinal):
                 return True
             could_return = nodes_with_room(store, store.revisions.record(job, ordinal), ordinal)
         return not could_return and bool(_suitable(store, job).any())
@@ -403,8 +426,8 @@ def _growth(found: Sequence[Charge], had: dict[int, list[Charge]], surplus: Sequ
         unused[charge.slot] = places.minus(unused.get(charge.slot, NOTHING), kept)
     for charge in found:
         lacking = places.minus(charge.place, own[charge.ordinal].get(charge.slot, NOTHING))
-        # That comes through the job's shared placeholders, which stand for no copy.
-        shared = places.common(lacking, places.shareable(unused[charge.slot]))
+        # That comes through the job's shared placeholders, which stand for no particular copy.
+        shared = places.common(lacking, places.without(unused[charge.slot], COPY, VOLUME))
         unused[charge.slot] = places.minus(unused[charge.slot], shared)
         if growth := places.minus(lacking, shared):
             yield Charge(charge.job, charge.ordinal, charge.slot, growth)

@@ -31,8 +31,8 @@ from scheduler.state.blame import WorkingOn
 from scheduler.state.capacity import places
 from scheduler.state.capacity.free import FreeCapacity
 from scheduler.state.capacity.holds import HoldKind, Holds
-from scheduler.state.capacity.placeholders import SHARED, Placeholder, Placeholders
-from scheduler.state.capacity.places import NOTHING, Charge, Place, Tables
+from scheduler.state.capacity.placeholders import Placeholder, Placeholders
+from scheduler.state.capacity.places import COPY, NOTHING, SHARED, VOLUME, Charge, Place, Tables
 from scheduler.state.capacity.precedence import Precedence
 from scheduler.state.evaluations import expects_attempt
 from scheduler.state.pages import Int64s
@@ -145,6 +145,12 @@ class Retention:
         ordinals = self._promised_ordinals(job)
         return not all(self._has_all_it_needs(job, one) for one in ordinals[job.newest[ordinals] != NONE].tolist())
 
+    def shares_with_earlier_revision(self, job: JobRecord) -> bool:
+        """Return whether a large job's shared places wait for replicas that an earlier update has stopped."""
+        if job.wanted <= OWNERS_MAX or job.number not in self._placeholders.sharing:
+            return False
+        return bool((self._revisions.of_many(job, self._promised_ordinals(job)) < job.revision_start).any())
+
     # When an attempt is placed
 
     def takes_only_shared(self, job: JobRecord) -> bool:
@@ -256,6 +262,8 @@ class Retention:
             if had or slot == NONE or self.suits(revision, slot):
                 useful = places.union(useful, self._shared_part(revision, slot, places.plus(had, place)))
         wanted = places.minus(useful, had)
+        if COPY in wanted and placeholders.ledger.is_repelled(job, slot):
+            wanted = places.without(wanted, COPY)  # the neighbour must be able to restart
         place = places.plus(had, placeholders.free_part(job, slot, wanted))
         if before is not None:
             placeholders.resize(before, self._new(job, SHARED, slot, place, min(count, before.count), now_ms))
@@ -288,7 +296,7 @@ class Retention:
         count = job.desired if job.is_system else _concurrency(job.spec)
         if slot == NONE:
             return places.common(place, places.times(job.usage, count))
-        return NOTHING if job.is_system else places.shareable(places.useful_part(place, job, 0, count))
+        return NOTHING if job.is_system else places.without(places.useful_part(place, job, 0, count), VOLUME)
 
     def _own_part(self, job: JobRecord, added: Placeholder, place: Place) -> Place:
         ordinal, slot = added.ordinal, added.slot
@@ -305,12 +313,12 @@ class Retention:
     def _only_shares(self, job: JobRecord, ordinal: int) -> bool:
         """Return whether an allocation gets no placeholder of its own, because the job's shared ones serve better."""
         # Any one allocation may take a shared place, so it must be of the revision that all are going to have.
-        if job.is_pinned or job.spec.gang or self._revisions.of(job, ordinal) != job.revision_start:
-            return False
-        # A shared place repels nothing. An update has counted a surplus copy as gone, even if it returns as a surge.
-        if not job.is_replica(ordinal) and self._jobs.depends_on_workloads(job):
-            return True
-        return job.wanted > OWNERS_MAX and not self._jobs.has_anti_affinity(job)
+        can_share = not (job.is_pinned or job.spec.gang) and self._revisions.of(job, ordinal) == job.revision_start
+        # An update has counted a surplus copy as gone. Even if that returns as a surge, it must not repel its siblings.
+        would_repel = not job.is_replica(ordinal) and self._jobs.depends_on_workloads(job)
+        # Shared places do not repel the job's own allocations, so a job with anti-affinity cannot do with them.
+        is_large = job.wanted > OWNERS_MAX and not job.spec.rules.pod_affinity.required_anti
+        return can_share and (would_repel or is_large)
 
     def _has_successor(self, job: JobRecord, placeholder: Placeholder) -> bool:
         """Return whether a placeholder's allocation will be placed soon, or has to wait for this very node."""
@@ -469,7 +477,9 @@ class Retention:
         ready = self._nodes.capacities.ready
         is_open = np.isin(slots, [slot for slot in np.unique(slots).tolist() if ready[slot] and self.suits(job, slot)])
         is_open &= not hard(job.spec.rules.spread)  # after a scale-down, staying may break that rule
-        yield from ordinals[~(is_open & self._placeholders.ledger.suffice(rows, job))].tolist()
+        for revision in self._sharing_revisions(job):
+            is_open &= self._placeholders.ledger.suffice(rows, revision)
+        yield from ordinals[~is_open].tolist()
 
     def _refit(self, slot: int) -> None:
         """Charge a node's placeholders afresh, highest priority first, and end those that no longer fit."""

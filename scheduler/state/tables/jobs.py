@@ -372,7 +372,7 @@ class JobRecord(Struct, eq=False, gc=False):
         self.resource_fields = resource_fields_of(self.need, self.ports)
         self.policy = spec.attempt_policy
         labels = labels_of(spec)
-        self.incoming = IncomingWorkload(self.namespace, labels, spec.rules.pod_affinity)
+        self.incoming = IncomingWorkload(self.namespace, labels, spec.rules.pod_affinity, self.id)
         self.group = WorkloadGroup(self.namespace, labels, self.per_node, spec.rules.pod_affinity)
 
     def put(self, spec: ResolvedJob) -> None:
@@ -695,11 +695,6 @@ class JobTable:
     def depends_on_workloads(self, record: JobRecord) -> bool:
         """Return whether pod affinity or spread rules, its own or another job's, may affect where a job goes."""
         return depends_on_workloads(record.spec.rules, record.incoming, self.workloads)
-
-    def has_anti_affinity(self, record: JobRecord) -> bool:
-        """Return whether a job has required anti-affinity, or that of another job may select it."""
-        others = self.workloads.topologies("repels", record.namespace, record.incoming.labels)
-        return bool(record.spec.rules.pod_affinity.required_anti or others)
 
     def overlapping_runs(self, record: JobRecord) -> list[JobRecord]:
         """Return the jobs that execute overlapping runs of a periodic job, and are neither stopped nor finished."""

@@ -19,7 +19,8 @@ from scheduler.engine.usage import dominant_share
 from scheduler.model.resources import amounts_by_name, capacity_fields
 from scheduler.model.types import NodeState
 from scheduler.state.capacity.holds import Hold, HoldKind
-from scheduler.state.capacity.placeholders import SHARED, Placeholder
+from scheduler.state.capacity.placeholders import Placeholder
+from scheduler.state.capacity.places import SHARED
 from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import NONE
 from scheduler.state.tables.jobs import JobRecord

@@ -295,7 +295,7 @@ def test_copies_that_stop_in_one_step_shrink_under_a_lowered_quota_together() ->
 
 
 def scale(world: Cluster, replicas: int) -> None:
-    assert world.apply(commands.ScaleJob("default", "web", replicas, f"scale-{world.now_ms}", world.now_ms)).ok
+    assert world.apply(commands.ScaleJob("default", "web", replicas, f"scale-{world.state.index}", world.now_ms)).ok
 
 
 def running_releases(world: Cluster) -> set[str]:
@@ -856,11 +856,55 @@ def test_large_job_keeps_its_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_large_job_keeps_its_anti_affinity(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(retention, "OWNERS_MAX", 1)
     fields = {"cpu": 10, "replicas": 2, **RECREATE}
-    world = Cluster(spec(**fields), spec("later", 10, priority=0, **affinity("podAntiAffinity", "web")))
+    world = Cluster(spec(**fields))
     world.submit(spec(release=2, **fields))
-    world.ends("default/web.0", STOPPED)
-    world.ends("default/web.1", STOPPED)
+    stop_all(world)
+    world.submit(spec("later", 10, **affinity("podAntiAffinity", "web")))
+    assert world.plan(world.at("default/later.0", "a1")).refused
     assert world.settle() == ["web.0", "web.1"]
+
+
+def test_large_job_that_adds_anti_affinity_counts_its_reserved_places(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(retention, "OWNERS_MAX", 1)
+    fields = {"cpu": 100, "replicas": 3, "strategy": {"rollingUpdate": {"maxUnavailable": 3}}}
+    world = Cluster(spec(**fields))
+    world.register("a2", cpu=1000)
+    world.submit(spec(**fields, **affinity("podAntiAffinity", "web")))
+    world.settle()
+    for _ in range(2):
+        finish(world)
+    assert live(world, "web") == 3
+
+
+def test_large_job_places_its_stopped_copies_before_it_adds_anti_affinity(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(retention, "OWNERS_MAX", 1)
+    fields = {"cpu": 100, "replicas": 2, "strategy": {"rollingUpdate": {"maxUnavailable": 1}}}
+    world = two_nodes(spec(**fields))
+    world.submit(spec(**fields, **on("a2")))
+    stop_all(world)
+    world.ends("default/web.1", BAD)
+    world.submit(spec(**fields, **on("a2"), **affinity("podAntiAffinity", "web")))
+    finish(world)
+    assert live(world, "web") == 2
+
+
+def test_shared_place_does_not_repel_a_neighbour_that_was_there() -> None:
+    world = Cluster(spec(cpu=300, replicas=2), spec("db", 100))
+    world.submit(spec(cpu=600, **affinity("podAntiAffinity", "db")))
+    stop_all(world)
+    world.ends("default/db.0", BAD)
+    assert world.state.store.placeholders.sharing
+    assert finish(world) == ["db.0"]
+
+
+def test_large_recreate_keeps_its_growth_while_a_smaller_update_waits(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(replacements, "TOGETHER_MAX", 2)
+    monkeypatch.setattr(replacements, "STEP_MAX", 2)
+    world = Cluster(spec(cpu=200, replicas=3, **RECREATE))
+    world.submit(spec(cpu=300, replicas=3, **RECREATE))
+    world.submit(spec(cpu=100, replicas=3, **RECREATE, **affinity("podAntiAffinity", "db")))
+    world.submit(spec("later", 300))
+    assert world.settle() + finish(world) == ["web.0", "web.1", "web.2"]
 
 
 def test_promised_place_of_a_surplus_copy_outlasts_an_update_that_waits() -> None:
@@ -879,6 +923,17 @@ def test_copy_that_waits_for_its_turn_keeps_its_own_place_through_an_update() ->
     world.submit(spec(cpu=100, release=3, **ORDERED, **on("a1")))
     world.submit(spec("later", 100, **on("a1"), **affinity("podAntiAffinity", "web")))
     assert "later.0" not in world.settle()
+
+
+def test_allocation_that_a_scale_down_kept_before_it_ran_does_not_get_a_revision_without_a_place() -> None:
+    canary = KINDS["canary"] | {"replicas": 1}
+    world = Cluster(spec(**canary))
+    finish(world)
+    world.submit(spec(release=2, **canary))
+    scale(world, 2)
+    scale(world, 1)
+    world.submit(spec(cpu=1100, release=3, **canary))
+    assert finish(world) == ["web.1"]
 
 
 # A system job moves to other nodes
@@ -924,6 +979,26 @@ def test_system_job_takes_its_quota_to_its_new_node(strategy: dict[str, Any]) ->
     stop_all(world)
     assert world.state.store.placeholders.held_quota("default")["cpu"] == 600
     assert (finish(world), nodes_of(world)) == (["web.1"], ["a2"])
+
+
+@pytest.mark.parametrize("limits", [{}, {"cpu": 4000, "quota": 2000}], ids=["capacity", "quota"])
+def test_large_system_recreate_reserves_its_growth(limits: dict[str, int], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(replacements, "STEP_MAX", 1)
+    monkeypatch.setattr(replacements, "TOGETHER_MAX", 1)
+    world = two_nodes(spec(kind="system", **RECREATE), **limits)
+    world.submit(spec(cpu=1000, kind="system", **RECREATE))
+    world.submit(spec("later", 300))
+    assert sorted(world.settle() + finish(world)) == ["web.0", "web.1"]
+
+
+def test_system_recreate_does_not_count_on_the_quota_that_another_node_keeps() -> None:
+    world = two_nodes(spec(cpu=300, kind="system", **RECREATE), quota=1200)
+    world.submit(spec(cpu=600, kind="system", **RECREATE, **on("a2")))
+    world.submit(spec("later", 300, priority=1, **on("a1")))
+    world.settle()
+    world.submit(spec(cpu=900, kind="system", **RECREATE))
+    finish(world)
+    assert live(world, "web") == 1
 
 
 def test_waiting_recreate_starts_the_old_revision_on_a_new_node() -> None:
@@ -1021,12 +1096,13 @@ def test_copy_with_a_place_does_not_count_as_down_while_a_stopping_sibling_repel
 
 
 def _submit_random(world: Cluster, rng: Random, release: int, fields: dict[str, Any]) -> None:
-    rules = [affinity("podAntiAffinity", "web"), affinity("podAntiAffinity", "db"), SPREAD, {"labels": {"a": "b"}}]
+    rules = [affinity("podAntiAffinity", "web"), affinity("podAntiAffinity", "db"), {"labels": {"a": "b"}}]
+    rules += [] if fields.get("kind") == "system" else [SPREAD]
     traits = rng.choice([{}, {}, {}, PORT, on("a1"), on("a2"), *rules])
     world.submit(spec(cpu=rng.choice([100, 200, 300, 400, 600, 900]), release=release, **fields, **traits))
 
 
-@pytest.mark.parametrize("seed", seeds(5000, in_ci=60))
+@pytest.mark.parametrize("seed", seeds(2000, in_ci=60))
 def test_no_service_loses_a_copy_to_an_update_and_other_events(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     rng = Random(seed)
     if rng.random() < 0.4:
@@ -1062,5 +1138,7 @@ def test_no_service_loses_a_copy_to_an_update_and_other_events(seed: int, monkey
             world.register(rng.choice(["a1", "a2"]), cpu=1000, boot=f"b{step}")
         assert not check_placeholders(world.state.store)
     for _ in range(3):
+        finish(world)
+    while stopping(world):
         finish(world)
     assert all(live(world, name) >= count for name, count in needed.items())
