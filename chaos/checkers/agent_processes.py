@@ -413,6 +413,10 @@ def _was_not_adopted(trace: Trace, stop: Event) -> bool:
     placed = trace.derive(_fork_placements).get(attempt_of(stop))
     if placed is None or log_position(trace, *attempt_of(stop)) != NOT_ADOPTED:
         return False
+    # An agent that has lost its journal cannot tell the replicas that the attempt waits for a merge.
+    wipes = (fault for fault in trace.kind("fault") if fault.text("kind") == "wipe-agent")
+    if any(fault.text("target") == stop.n and placed.hlc <= fault.hlc <= stop.hlc for fault in wipes):
+        return True
     origin = placed.text("origin")
     return any(
         event.text("origin") == origin and event.number("upto") >= stop.number("epoch") and event.hlc <= stop.hlc

@@ -161,6 +161,7 @@ def check_affinity(trace: Trace, model: AffinityModel) -> list[Failure]:
     steps = _update_steps(trace)
     placed: dict[tuple[str, int], Placement] = {}
     held: dict[str, Placement] = {}
+    volume_nodes: dict[str, str] = {}
     nodes = dict(model.nodes)
     for (index, do, allocation, epoch), event in sorted(changes.items(), key=lambda change: change[0][0]):
         while steps and steps[-1][0] <= index:
@@ -179,6 +180,9 @@ def check_affinity(trace: Trace, model: AffinityModel) -> list[Failure]:
                 held[allocation] = job, node
         else:
             _, home = held.pop(allocation, (job, ANYWHERE))
+            home = volume_nodes.get(allocation, home)
+            if event.has("volumes"):  # its place returns to it when its node does, as after a drain
+                volume_nodes[allocation] = node
             others = [where for key, where in placed.items() if key != (allocation, event.get("migrates"))]
             if reason := AffinityModel(model.files, nodes).violation(job, node, others, list(held.values()), home):
                 detail = f"{allocation} was placed on {node} at index {index}, though {reason}"

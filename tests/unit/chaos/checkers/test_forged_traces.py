@@ -960,6 +960,15 @@ def test_provisional_attempt_may_be_stopped_if_it_was_not_adopted() -> None:
     assert finding(made, "no-unrequested-stop").ok is True
 
 
+@pytest.mark.parametrize("wiped", ["a1", "a2"])
+def test_undecided_attempt_may_be_stopped_only_by_a_node_that_has_lost_its_journal(wiped: str) -> None:
+    made = full_run()
+    attempt = _start_provisionally(made)
+    made.emit("client", "fault", id="f9", kind="wipe-agent", target=wiped)
+    made.emit("a1", "run", do="stop", **attempt)
+    assert finding(made, "no-unrequested-stop").ok is (wiped == "a1")
+
+
 def halted_at_the_start(made: TraceBuilder) -> None:
     made.insert("n1", "note", first(made, "store", "n1"), code=NoteCode.LOG_REVERTED, text="halted", index=1)
 
