@@ -31,9 +31,16 @@ class Lease(Declaration, frozen=True, tag="lease"):
     """The margin for fencing."""
     drift_ppm: int = 0
     grace_ms: int = 0
+    since_election: bool = False
+    """The `silent_ms` of a loss count from the leader's election, because it has never heard from the node."""
+    excused_ms: int = 0
+    """How much of that silence does not count, because the leader was stalled."""
+    overdue_ms: int = 0
+    """For how long the node could have been declared lost already."""
     fenced: int = 0
     """The number of workloads that the expiry stopped."""
     why: str = ""
+    """Why a renewal was `refused`, why losses are held back (`storm`, `wait`), or what last held back a loss."""
 
 
 class Run(Declaration, frozen=True, tag="run"):

@@ -104,6 +104,8 @@ class NodeLeaseManager(LeaseManager):
         self._untainting: asyncio.Task[None] | None = None
         self._rejected: dict[str, int] = {}
         self._duplicates: dict[str, _Duplicate] = {}
+        self._delay = ""
+        """Why the last check held back overdue nodes, or "" if it did not."""
         self._confirmed_rounds = 0
         self.has_renewed = False
         """Whether this process has confirmed the renewal of any node."""
@@ -318,7 +320,7 @@ class NodeLeaseManager(LeaseManager):
         now_ns = self._now_ns()
         table, self._flaps = LeaseTable(self._inherited_timing(), now_ns), FlapDetector(now_ns)
         self._unsettled, self._settling, self._rejected, self._duplicates = {}, {}, {}, {}
-        self._seen_index = self._state.index
+        self._seen_index, self._delay = self._state.index, ""
         for node in sorted(self._state.store.nodes.slot_of):
             registration = self._state.registration(node)
             if registration is not None and not registration.lost_index:
@@ -352,11 +354,14 @@ class NodeLeaseManager(LeaseManager):
             expiry = ExpiryCheck((), "the leader itself is behind", self._behind_until_ns)
             table.is_outage = False
         self._report_pause(expiry.paused)
+        delayed_by, self._delay = self._delay, expiry.paused or expiry.delayed
+        if expiry.delayed and expiry.delayed != delayed_by:
+            self._trace.emit("lease", do="wait", node="", number=0, deadline_ns=0, why=expiry.delayed)
         for first in range(0, len(expiry.lost), LOSSES_MAX):
             batch = expiry.lost[first : first + LOSSES_MAX]
             for overdue in batch:
                 table.begin_loss(overdue, now_ns)
-            group.create_task(self._declare_lost(table, batch), name="loss")
+            group.create_task(self._declare_lost(table, batch, delayed_by), name="loss")
         if self._untainting is None or self._untainting.done():
             recovered = self._recovered_nodes(now_ns)
             if recovered:
@@ -378,8 +383,11 @@ class NodeLeaseManager(LeaseManager):
 
     # -- proposing ---------------------------------------------------------------------------------
 
-    async def _declare_lost(self, table: LeaseTable, batch: tuple[Overdue, ...]) -> None:
-        """Propose that these nodes are lost until the outcome is known. Their renewals are rejected in the meantime."""
+    async def _declare_lost(self, table: LeaseTable, batch: tuple[Overdue, ...], delayed_by: str) -> None:
+        """Propose that these nodes are lost until the outcome is known. Their renewals are rejected in the meantime.
+
+        `delayed_by` says what held back the previous check, for the trace.
+        """
         timing, is_outage = self._timing, table.is_outage
         for overdue in batch:
             silent_ms, lease_ms = overdue.silent_ns // MS_NS, max(timing.lease_ns, overdue.lease_ns) // MS_NS
@@ -396,6 +404,10 @@ class NodeLeaseManager(LeaseManager):
                 delta_ms=timing.fence_margin_ns // MS_NS,
                 drift_ppm=timing.drift_ppm,
                 grace_ms=self._grace_ns(overdue.node) // MS_NS,
+                since_election=overdue.is_inherited,
+                excused_ms=overdue.excused_ns // MS_NS,
+                overdue_ms=overdue.overdue_ns // MS_NS,
+                why=delayed_by,
             )
         losses = tuple(
             Loss(overdue.node, overdue.incarnation, overdue.registration, overdue.silent_ns // MS_NS)

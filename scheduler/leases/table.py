@@ -100,6 +100,12 @@ class Overdue(Struct, frozen=True):
     silent_ns: int
     lease_ns: int
     """The duration that the leader has waited for. After an election, it includes the time to reconnect."""
+    is_inherited: bool = False
+    """Whether its silence counts from this leader's election."""
+    excused_ns: int = 0
+    """How much of the silence does not count, because the leader was stalled."""
+    overdue_ns: int = 0
+    """For how long it could have been declared lost already."""
 
 
 class ExpiryCheck(Struct, frozen=True):
@@ -109,11 +115,13 @@ class ExpiryCheck(Struct, frozen=True):
         lost: The nodes to declare lost now.
         paused: Why loss detection is paused, or "".
         next_ns: The latest time for the next check.
+        delayed: Why overdue nodes are held back for a short while, without a pause, or "".
     """
 
     lost: tuple[Overdue, ...]
     paused: str
     next_ns: int | None
+    delayed: str = ""
 
 
 class _Entry(Struct, eq=False):
@@ -267,11 +275,11 @@ class LeaseTable:
         if due and paused:
             return ExpiryCheck((), paused, now_ns + PAUSED_POLL_NS)
         if due and now_ns < self._reconnect_until_ns:
-            # An outage has just ended. Give the remaining nodes time to reconnect too.
-            return ExpiryCheck((), "", min(self._reconnect_until_ns, now_ns + PAUSED_POLL_NS))
+            why = "many nodes had been silent, and when the first came back, the others got time to follow"
+            return ExpiryCheck((), "", min(self._reconnect_until_ns, now_ns + PAUSED_POLL_NS), why)
         if due and all_silent and self._has_undecided_node(last_heard, len(due), now_ns):
             # Declare them lost together: the cause is probably the network, and their work has nowhere to go.
-            return ExpiryCheck((), "", next_ns)
+            return ExpiryCheck((), "", next_ns, "all nodes were silent, and are declared lost together")
         return ExpiryCheck(tuple(due), "", next_ns)
 
     def _has_undecided_node(self, last_heard: str, overdue: int, now_ns: int) -> bool:
@@ -310,11 +318,21 @@ class LeaseTable:
             elif expired > EXPIRED_MAX:  # its grace period was not looked up, so a later check must decide
                 check_times_ns.append(now_ns + PAUSED_POLL_NS)
             else:
-                holder = entry.holder
-                due.append(
-                    Overdue(node, holder.incarnation, holder.registration, entry.number, silent_ns, entry.duration_ns)
-                )
+                due.append(self._overdue(entry, now_ns, lost_at_ns))
         return due, silent, min(check_times_ns, default=None)
+
+    def _overdue(self, entry: _Entry, now_ns: int, lost_at_ns: int) -> Overdue:
+        return Overdue(
+            entry.holder.node,
+            entry.holder.incarnation,
+            entry.holder.registration,
+            entry.number,
+            silent_ns=now_ns - entry.seen_ns,
+            lease_ns=entry.duration_ns,
+            is_inherited=entry.seen_ns == self._elected_ns,
+            excused_ns=entry.excused_ns,
+            overdue_ns=now_ns - lost_at_ns,
+        )
 
     def begin_loss(self, overdue: Overdue, now_ns: int) -> None:
         """Mark a node's loss as proposed. Its renewals are rejected from now on."""

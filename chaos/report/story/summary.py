@@ -16,6 +16,7 @@ from chaos.history.client_operations import numbered_operations
 from chaos.history.jepsen import Verdict
 from chaos.report.story.availability import side_outages, slow_writes, stranded_followers, write_outages
 from chaos.report.story.faults import combined_cut, faults, network_states, observations
+from chaos.report.story.nodes import held_back_losses, node_losses, replica_changes
 from chaos.report.story.provisional import durable_kind, forks, merges, node_refusals
 from chaos.report.story.raft import (
     election_timeouts,
@@ -38,7 +39,6 @@ from chaos.report.story.workloads import (
     exits_by_faults,
     lease_expiries,
     moves,
-    node_losses,
     placements,
     replacements,
     workloads,
@@ -87,6 +87,8 @@ NARRATORS: tuple[Callable[[Trace], list[TimedSentence]], ...] = (
     workloads,
     exits_by_faults,
     lease_expiries,
+    replica_changes,
+    held_back_losses,
     node_losses,
     forks,
     merges,

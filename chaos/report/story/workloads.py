@@ -361,25 +361,6 @@ def _fenced(trace: Trace, expiry: Event) -> tuple[int, list[Event]]:
     return max(0, number - dead), fenced
 
 
-def node_losses(trace: Trace) -> list[TimedSentence]:
-    """Describe the nodes that were declared lost or removed."""
-    narration: list[TimedSentence] = []
-    proposals = [e for e in trace.kind("lease") if e.get("do") == "lost"]
-    for event in trace.derive(node_changes):
-        key = (event.text("node"), event.number("index"))
-        if event.get("do") == "register":
-            continue
-        if event.get("do") == "removed":
-            narration.append(sentence_at(event, f"Node {key[0]} was permanently removed at index {key[1]}.", [event]))
-            continue
-        before = [e for e in proposals if e.text("node") == key[0] and e.hlc <= event.hlc]
-        text = f"Node {key[0]} was declared lost at index {key[1]}"
-        if before and before[-1].number("silent_ms") >= 0:
-            text += f" by {before[-1].n}, which had not heard from it for {before[-1].number('silent_ms')} ms"
-        narration.append(sentence_at(event, text + ".", [event, *before[-1:]]))
-    return narration
-
-
 def replacements(trace: Trace) -> list[TimedSentence]:
     """Describe the allocations that moved to another node, and those that got a second copy there for a while."""
     groups: dict[tuple[str, str, bool], list[tuple[Attempt, Attempt]]] = {}
