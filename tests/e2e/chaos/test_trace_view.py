@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import AsyncIterator, Callable, Iterator
+from itertools import compress
 from pathlib import Path
 
 import pytest
@@ -12,6 +13,8 @@ from playwright.async_api import Page
 
 from chaos.report.pages.page import render
 from chaos.scenario.results import RunResult
+from chaos.scenario.schema import parse_scenario
+from chaos.simulation.scenarios import run_scenario
 from chaos.trace.events import Event, Trace
 from chaos.trace.reader import read_trace
 from testbed.browser import PageLog, chromium, load, press, settle, tab, type_key, wait_for_script
@@ -181,6 +184,72 @@ async def test_search_finds_text_and_refs(page, written, good):
     ref = good.events[5].ref
     await page.evaluate(f"(() => {{ const f = document.getElementById('find'); f.value = '{ref}'; f.oninput(); }})()")
     await wait_for_script(page, "skerry.state.picked === 5")
+
+
+@pytest.fixture(scope="module")
+def split(tmp_path_factory: pytest.TempPathFactory) -> Trace:
+    """Five replicas and six nodes, of which the leader and half of the nodes are cut off."""
+    text = """
+    name = "split"
+    duration = "9s"
+    cluster = { replicas = 5, agents = 6 }
+    load = { rate = "5/s", jobs = 6, replicas = 2, kind = "service", command = ["/bin/sleep", "3600"], grace = 1 }
+    at = [{ t = "1s", for = "6s", fault = "partition", groups = ["minority+agent:a1+agent:a2+agent:a3", "rest"] }]
+    """
+    out = tmp_path_factory.mktemp("split")
+    run_scenario(parse_scenario(text, "split.toml"), out=out)
+    return read_trace(out)
+
+
+async def _open_timeline(page: Page, url: str, height: int = 700) -> None:
+    await page.set_viewport_size({"width": 1366, "height": height})
+    await load(page, url)
+    await page.keyboard.press("t")
+    await settle(page)
+
+
+async def test_five_replicas_and_six_nodes_fit_and_their_lost_messages_are_bands(page, written, split):
+    await _open_timeline(page, written(split))
+    last = "skerry.layout.lanes[skerry.run.lanes.findIndex(({ name }) => name === 'a6')]"
+    assert await page.evaluate(f"{last}.top + {last}.height <= skerry.view.height")
+    bands = [text for text in await page.evaluate(PAINTED) if text.startswith("× ")]
+    assert 2 <= len(bands) <= 8
+    left, top, width, _ = await page.evaluate("skerry.picker.painter.targets[0].area")
+    await page.hover("#chart", position={"x": left + width / 2, "y": top + 4})
+    assert "lost to n" in await page.inner_text("#tip")
+
+
+async def test_election_is_spread_out_in_logical_order_and_its_lane_is_in_view(page, written, split):
+    await _open_timeline(page, written(split), height=420)
+    await page.focus("#chart")
+    for _ in range(12):
+        await page.keyboard.press("ArrowDown")
+    await page.locator("#pane-story button", has_text="became leader of term").last.click()
+    await settle(page)
+    winner = "skerry.state.hits.findLast((e) => skerry.run.name(e) === 'role')"
+    top = await page.evaluate(f"skerry.layout.lanes[skerry.run.lane[{winner}]].top - skerry.view.scroll")
+    assert 0 < top < await page.evaluate("skerry.view.height")
+
+    pixels = "skerry.state.hits.map((e) => skerry.view.x(skerry.run.x[e]))"
+    before = await page.evaluate(pixels)
+    await page.click("#logical")
+    await wait_for_script(page, "location.hash.includes('order=logical')")
+    votes = await page.evaluate("skerry.state.hits.map((e) => skerry.run.name(e) === 'vote')")
+    after = await page.evaluate(pixels)
+    widths = [max(xs) - min(xs) for xs in (list(compress(before, votes)), list(compress(after, votes)))]
+    assert widths[1] > max(10, 3 * widths[0])
+    assert "not to scale" in await page.inner_text("#status")
+
+
+async def test_search_takes_fields(page, written, split):
+    await _open_timeline(page, written(split))
+    await page.keyboard.press("/")
+    await page.keyboard.type("kind=place do=bind node=a6")
+    await page.keyboard.press("Enter")
+    await settle(page)
+    wanted = [event for event in split.kind("place") if (event.get("do"), event.get("node")) == ("bind", "a6")]
+    assert await page.evaluate("skerry.state.hits.length") == len(wanted) > 0
+    assert "on a6" in await page.inner_text("#pane-event")
 
 
 async def test_hostile_trace_is_rendered_as_text(page, written):

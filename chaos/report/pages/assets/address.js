@@ -20,6 +20,7 @@ export function fragmentOf({ runs, run, view, state }) {
   else parts.push(`at=${seconds(state.cursor)}`);
   if (state.packet >= 0) parts.push(`packet=${state.packet}`);
   if (run !== runs[0]) parts.push('lanes=skerry');
+  if (view.isLogical) parts.push('order=logical');
   if (state.query) parts.push(`q=${encodeURIComponent(state.query)}`);
   const hidden = run.messages.classes.filter((_, index) => !state.classes[index]);
   if (hidden.length) parts.push(`off=${hidden.join(',')}`);
@@ -43,6 +44,7 @@ export function parseFragment(fragment, clock) {
     query: parameters.get('q'),
     panel: parameters.get('panel'),
     hiddenClasses: parameters.get('off')?.split(',') ?? [],
+    isLogical: parameters.get('order') === 'logical',
     showsHost: parameters.get('lanes') === 'skerry',
   };
 }
@@ -105,6 +107,7 @@ export class Address {
     }
     state.classes = run.messages.classes.map((name) => !wanted.hiddenClasses.includes(name));
     showLegend(timeline);
+    view.isLogical = wanted.isLogical && !run.system;
     if (wanted.query) {
       $('find').value = wanted.query;
       search.find(wanted.query);

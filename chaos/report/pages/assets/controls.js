@@ -19,6 +19,11 @@ export function connectControls(timeline) {
     view.scroll = 0;
     timeline.moved();
   };
+  $('logical').hidden = Boolean(run.system);
+  $('logical').onclick = () => {
+    view.isLogical = !view.isLogical;
+    timeline.moved();
+  };
   $('fold').onclick = () => panel.toggle();
   $('host').checked = run !== runs[0];
   $('host').onchange = () => timeline.switchLanes().moved();
@@ -52,6 +57,9 @@ export function shortcutsOf(timeline) {
     _: () => view.zoom(1.5),
     f: () => view.fit(),
     0: () => view.fit(),
+    l: () => {
+      view.isLogical = !view.isLogical && !run.system;
+    },
     Home: () => view.show(-view.duration * 0.02, view.duration),
     End: () => view.show(run.end - view.duration * 0.98, view.duration),
     ArrowLeft: (isShiftHeld) => pan(-1, isShiftHeld),

@@ -5,6 +5,8 @@
 const AXIS_HEIGHT = 24;
 const FAULT_STRIP_HEIGHT = 22; // a system under test has a lane for its faults instead
 const LANE_HEIGHT_MIN = { replica: 74, agent: 40, client: 26, proxy: 30, other: 26 };
+/** For a cluster whose replicas and agents would not fit otherwise. */
+const COMPACT_HEIGHT = { replica: 52, agent: 32 };
 const ROW_MAX = 13;
 const LINK_ROW = 12;
 export const STATE_HEIGHT = 14; // of the bar that shows the state of a member
@@ -42,8 +44,13 @@ export class Layout {
       this.#fitMembers(room);
       return;
     }
-    const wanted = this.run.lanes.map((lane, l) => this.#wanted(lane.kind, this.rows(l)));
-    const total = wanted.reduce((a, b) => a + b, 0);
+    const { lanes } = this.run;
+    let wanted = lanes.map((lane, l) => this.#wanted(lane.kind, this.rows(l)));
+    const sum = (heights) => heights.reduce((a, b) => a + b, 0);
+    if (sum(wanted.filter((_, l) => lanes[l].kind in COMPACT_HEIGHT)) > room) {
+      wanted = wanted.map((height, l) => COMPACT_HEIGHT[lanes[l].kind] ?? height);
+    }
+    const total = sum(wanted);
     const weights = this.run.lanes.map((lane, l) => (lane.kind === 'replica' ? 3 : this.rows(l) > 1 ? 1 : 0.4));
     const weight = weights.reduce((a, b) => a + b, 0) || 1;
     const spare = Math.max(0, room - total);
@@ -54,12 +61,12 @@ export class Layout {
       box.height = wanted[l] + Math.min((spare * weights[l]) / weight, lane.kind === 'replica' ? 96 : 60);
       box.rows = this.rows(l);
       const bars = lane.kind === 'client' || lane.kind === 'proxy';
-      box.line = lane.kind === 'replica' ? top + box.height * 0.52 : top + (bars ? 7 : 13);
+      box.line = lane.kind === 'replica' ? top + box.height * 0.52 : top + (bars ? 7 : Math.min(13, box.height / 4));
       box.name = lane.kind === 'replica' ? box.line : top + 14;
-      box.base = box.line + (bars ? 5 : 9);
+      box.base = box.line + (bars ? 5 : Math.min(9, box.height / 6));
       box.row = 0;
       top += box.height;
-      box.floor = top - 5;
+      box.floor = top - Math.min(5, box.height / 12);
     });
     this.total = top;
   }

@@ -23,7 +23,7 @@ import { duration } from './text.js';
 // The ends of a workload that share an entry, because they have the same colour.
 const WORKLOAD_ENDS = {
   succeeded: ['ok'],
-  stopped: ['stopped'],
+  'ran until stopped': ['stopped'],
   failed: ['failed', 'oom', 'timeout'],
   fenced: ['fenced', 'lease'],
   lost: ['lost'],

@@ -46,6 +46,8 @@ export class Navigation {
     view.show((low + high) / 2 - width / 2, width);
     selection.point(sentence.timed ? sentence.x : high);
     panel.here(sentence);
+    const subject = sentence.refs.find((e) => Math.abs(run.x[e] - sentence.x) < 1000) ?? sentence.refs[0];
+    if (subject !== undefined) this.#showLane(run.lane[subject]);
     state.hits = sentence.refs;
     state.packetHits = [];
     state.query = '';

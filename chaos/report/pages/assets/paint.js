@@ -36,6 +36,8 @@ export class Painter {
     /** Caches of paint_lanes.js and paint_messages.js. */
     this.marks = null;
     this.touches = null;
+    /** The lost messages that have no stub of their own. */
+    this.inBands = new Set();
   }
 
   /** Resize the canvas to its CSS size. Return false if that is zero. */
@@ -349,13 +351,15 @@ export class Painter {
     g.fillStyle = '#fff';
     g.fillRect(0, 0, view.width, layout.head);
     const { step, at } = run.clock.ticks(view.first, view.last, view.scale, 90);
+    let free = view.gutter;
     for (const us of at) {
       const x = Math.round(view.x(us));
       if (x < view.gutter) continue;
       g.fillStyle = '#9aa6b2';
       g.fillRect(x, layout.head - 5, 1, 5);
       const half = this.wide(run.clock.format(us, step)) / 2 + 3;
-      if (x < view.gutter + half || x > view.width - half) continue;
+      if (x < free + half || x > view.width - half) continue;
+      free = x + half;
       this.words(run.clock.format(us, step), x, layout.head - 13, { colour: SOFT, align: 'center' });
     }
     g.fillStyle = '#b9c4ce';

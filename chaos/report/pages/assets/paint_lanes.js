@@ -174,7 +174,8 @@ export function paintMarks(p) {
   for (const [kind, mark] of Object.entries(MARKS)) {
     run.lanes.forEach((_, l) => {
       const { x, events } = p.marks[kind][l];
-      const y = layout.lanes[l].line + mark.at;
+      const { line, top, height } = layout.lanes[l];
+      const y = Math.max(top + 4, Math.min(line + mark.at, top + height - 4));
       let free = -Infinity;
       for (let at = firstNotBelow(x, view.first - 20 * view.scale); at < x.length && x[at] <= view.last;) {
         const here = view.x(x[at]);
@@ -191,7 +192,7 @@ export function paintMarks(p) {
             }
             : null,
         );
-        at = Math.max(at + 1, firstNotBelow(x, x[at] + mark.gap * view.scale, at));
+        at = Math.max(at + 1, firstNotBelow(x, view.us(here + mark.gap), at));
       }
     });
   }

@@ -1,5 +1,5 @@
 // Draw messages as arrows, or as density strips on the lanes when there are too many.
-// A message that never arrived is drawn as a stub with a cross at every zoom level.
+// A message that never arrived is drawn as a stub with a cross. A series of them becomes one band.
 
 import { inCone } from './paint_lanes.js';
 import { BAD, CLASS_COLOURS, FUTURE, PAST } from './palette.js';
@@ -10,7 +10,10 @@ import { firstNotBelow } from './sorted.js';
 /** @import { View } from './view.js' */
 
 const ARROWS_MAX = 1600;
-const STUBS_MAX = 700;
+const BAND_GAP = 90; // pixels; lost messages that are closer together belong to one series
+const BAND_CROSSES_MIN = 4;
+const BAND_HEIGHT = 12;
+const ELECTION_GAP = 24; // pixels between two election messages on a link, while the others are not drawn
 const LABELS_MAX = 60;
 
 /**
@@ -36,7 +39,7 @@ export function paintMessages(p) {
   if (dense) {
     paintDensity(p);
     const election = messages.classes.indexOf('election');
-    const rare = shown.filter((m) => messages.class[m] === election);
+    const rare = spacedOut(p, shown.filter((m) => messages.class[m] === election), ELECTION_GAP);
     arrows = rare.length <= ARROWS_MAX / 2 ? rare : [];
     if (state.cone) {
       arrows = arrows.concat(
@@ -45,9 +48,76 @@ export function paintMessages(p) {
     }
   }
   paintArrows(p, arrows);
-  paintStubs(p, lost);
-  if (arrows.length + lost.length <= LABELS_MAX) nameMessages(p, [...lost, ...arrows]);
+  const { bands, single } = lostSeries(p, lost);
+  p.inBands = new Set(bands.flat());
+  for (const band of bands) paintBand(p, band);
+  paintStubs(p, spacedOut(p, single, 3));
+  if (!dense && arrows.length + single.length <= LABELS_MAX) nameMessages(p, [...single, ...arrows]);
   return arrows.length;
+}
+
+/**
+ * Leave out the messages that follow another on the same link by less than `gap` pixels.
+ * @param {Painter} p
+ */
+function spacedOut(p, list, gap) {
+  const { messages } = p.run;
+  const taken = new Map();
+  return list.filter((m) => {
+    const [x, link] = [p.view.x(messages.start[m]), `${messages.from[m]} ${messages.to[m]}`];
+    if (x - (taken.get(link) ?? -Infinity) < gap) return false;
+    taken.set(link, x);
+    return true;
+  });
+}
+
+/**
+ * Divide lost messages, which are in order, into the series of one sender that become bands, and the others.
+ * @param {Pick<Painter, 'run' | 'view'>} p
+ */
+export function lostSeries({ run: { messages }, view }, lost) {
+  const series = [];
+  const latest = new Map();
+  for (const m of lost) {
+    const x = view.x(messages.start[m]);
+    let current = latest.get(messages.from[m]);
+    if (!current || x - current.x > BAND_GAP) {
+      current = { members: [], crosses: 0, x: -Infinity };
+      latest.set(messages.from[m], current);
+      series.push(current);
+    }
+    // The messages of one broadcast are no repetition.
+    if (x - current.x >= 3) Object.assign(current, { crosses: current.crosses + 1, x });
+    current.members.push(m);
+  }
+  const isBand = ({ crosses }) => crosses >= BAND_CROSSES_MIN;
+  return {
+    bands: series.filter(isBand).map(({ members }) => members),
+    single: series.filter((each) => !isBand(each)).flatMap(({ members }) => members),
+  };
+}
+
+/**
+ * Draw a series of lost messages at the top of their sender's lane, and say how many went where.
+ * @param {Painter} p
+ */
+function paintBand(p, band) {
+  const { g, run, layout, targets } = p;
+  const { messages } = run;
+  const [left, right] = p.extent(messages.start[band[0]], messages.start[band.at(-1)], 6);
+  const top = layout.lanes[messages.from[band[0]]].top + 1;
+  const lanes = [...new Set(band.map((m) => messages.to[m]))].filter((l) => l >= 0).sort((a, b) => a - b);
+  const receivers = lanes.length ? ` to ${lanes.map((l) => run.lanes[l].name).join(', ')}` : '';
+  const text = `× ${band.length.toLocaleString('en')} lost${receivers}`;
+  g.fillStyle = '#fbdde3';
+  g.fillRect(left, top, right - left, BAND_HEIGHT);
+  g.fillStyle = BAD;
+  g.fillRect(left, top + BAND_HEIGHT - 1, right - left, 1);
+  const label = p.fitted(text, right - left - 6, 10, 600) || '×';
+  // A role's name begins where the series does.
+  const end = Math.min(right, p.view.width) - 3;
+  p.words(label, end, top + BAND_HEIGHT / 2, { colour: BAD, size: 10, weight: 600, align: 'right' });
+  targets.push({ area: [left, top, right - left, BAND_HEIGHT], describe: () => `${text}\nZoom in to see each one.` });
 }
 
 function thinned(list, most) {
@@ -152,19 +222,14 @@ export function arrow(path, [x1, y1, x2, y2], head) {
 }
 
 /**
- * Draw lost messages a third of the way to their destination, thinned out per pair of lanes.
+ * Draw lost messages a third of the way to their destination.
  * @param {Painter} p
  */
 function paintStubs(p, lost) {
   const { g, run, state } = p;
   const { messages } = run;
-  const free = new Map();
-  const gap = lost.length > STUBS_MAX ? 7 : 3;
   for (const m of lost) {
     const [x, from, to] = stub(p, m);
-    const pair = messages.from[m] * 4096 + messages.to[m] + 1;
-    if (x - (free.get(pair) ?? -Infinity) < gap) continue;
-    free.set(pair, x);
     g.globalAlpha = state.cone && !inCone(state.cone, messages.sent[m]) ? 0.25 : 0.9;
     g.strokeStyle = BAD;
     g.lineWidth = 1;
@@ -206,7 +271,7 @@ function paintDensity(p) {
   const most = Math.max(...found.map((each) => each.most), 1);
   run.lanes.forEach((_, l) => {
     const box = layout.lanes[l];
-    const room = run.lanes[l].kind === 'replica' ? Math.min(box.height / 2 - 22, 30) : 9;
+    const room = run.lanes[l].kind === 'replica' ? Math.max(6, Math.min(box.height / 2 - 22, 30)) : 9;
     const foot = run.lanes[l].kind === 'replica' ? box.line - 19 : box.line - 2;
     g.fillStyle = state.cone ? '#8fa1b344' : '#8fa1b3aa';
     found[l].counts.forEach((count, b) => {

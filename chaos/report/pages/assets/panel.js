@@ -231,7 +231,7 @@ export class Panel {
       note(
         run.system
           ? 'Type any text above to search operations, log lines and captured payloads.'
-          : 'Type a ref (node/incarnation/number) or any text above, such as a job name, term=4 or an error code.',
+          : 'Type any text above, a ref (node/incarnation/number), or fields such as kind=place node=a6.',
       );
       return;
     }

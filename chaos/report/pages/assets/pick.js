@@ -38,6 +38,7 @@ export class Picker {
     if (bar >= 0) return bar;
     const box = this.layout.lanes[lane];
     if (this.run.system) return this.#member(x, height - box.line, lane);
+    if (this.target(x, y)) return -1; // a band of lost messages
     const near = Math.abs(height - box.line) < 34 ? this.#event(x, lane, 9) : -1;
     if (near >= 0 && Math.abs(height - box.line) < 16) return near;
     const message = this.#message(x, height);
@@ -117,7 +118,7 @@ export class Picker {
     let best = -1;
     let least = 5;
     messages.within(view.us(x - 6), view.us(x + 6), (m) => {
-      if (!state.classes[messages.class[m]]) return;
+      if (!state.classes[messages.class[m]] || this.painter.inBands.has(m)) return;
       let line = ends(this.painter, m);
       if (messages.received[m] < 0) {
         const [left, from, to] = stub(this.painter, m);

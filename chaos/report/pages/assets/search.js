@@ -1,21 +1,27 @@
-// The search box: find events by ref or text, and packets by payload.
+// The search box: find events by ref, text or fields, and packets by payload.
 
 import { describeEvent } from './describe.js';
 import { $ } from './dom.js';
+import { plain } from './text.js';
 
 /** @import { Run } from './data.js' */
 /** @import { Timeline } from './timeline.js' */
 
 const TYPING_PAUSE_MS = 200;
+const FIELD = /^(\w+)=(\S+)$/;
 
 /**
- * Return the events that contain the text, in any case.
+ * Return the events that match a query, in any case.
+ *
+ * A query is a phrase, unless it names a field, as in `kind=place node=a6`. Then each of its words must match.
  * @param {Run} run
  */
-export function matchingEvents(run, text) {
-  const wanted = text.toLowerCase();
+export function matchingEvents(run, query) {
+  const wanted = query.toLowerCase();
+  const words = wanted.split(/\s+/);
+  const terms = words.some((word) => FIELD.test(word)) ? words : [wanted];
   const events = [];
-  for (let e = 0; e < run.count; e++) if (isHit(run, e, wanted)) events.push(e);
+  for (let e = 0; e < run.count; e++) if (terms.every((term) => isHit(run, e, term))) events.push(e);
   return events;
 }
 
@@ -23,13 +29,30 @@ export function matchingEvents(run, text) {
  * A system's operation is one hit, at its invocation. It matches as displayed, or by the fields of either event.
  * @param {Run} run
  */
-function isHit(run, e, wanted) {
+function isHit(run, e, term) {
   const { operations } = run;
   const b = run.system ? run.operationOf.get(e) : undefined;
-  if (b === undefined) return run.text(e).includes(wanted);
+  if (b === undefined) return matches(run, e, term);
   if (e !== operations.first[b]) return false;
-  const texts = [describeEvent(run, e).toLowerCase(), run.text(e), run.text(operations.last[b])];
-  return texts.some((text) => text.includes(wanted));
+  const isDisplayed = !FIELD.test(term) && describeEvent(run, e).toLowerCase().includes(term);
+  return isDisplayed || matches(run, e, term) || matches(run, operations.last[b], term);
+}
+
+/**
+ * A field must have the whole value, so that `term=4` does not find term 41. An event is also about its own node.
+ * @param {Run} run
+ */
+function matches(run, e, term) {
+  const [, name, wanted] = FIELD.exec(term) ?? [];
+  if (!name) return run.text(e).includes(term);
+  if (name === 'kind' || name === 'k') {
+    if (run.name(e) === wanted) return true;
+  } else if (name === 'node' && run.node(e).toLowerCase() === wanted) return true;
+  const value = run.field(e, name);
+  // A line of output may have such a pair in its text.
+  if (value === undefined) return run.name(e) === 'output' && run.text(e).includes(term);
+  const texts = [value].flat().map((each) => plain(each).toLowerCase());
+  return texts.some((text) => text === wanted || text === `default/${wanted}`);
 }
 
 export class Search {

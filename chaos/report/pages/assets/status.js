@@ -27,6 +27,7 @@ export function showStatus(timeline) {
   const place = affected.indexOf(run.operationOf?.get(state.picked));
   const position = place < 0 ? '' : `${place + 1} of `;
   $('affected-count').textContent = `${position}${affected.length.toLocaleString('en')} affected`;
+  $('logical').setAttribute('aria-pressed', String(timeline.view.isLogical));
   // A screen reader announces every assignment, also of the same text.
   const text = statusText(timeline);
   if ($('status').textContent !== text) $('status').textContent = text;
@@ -40,6 +41,7 @@ function statusText(timeline) {
   if (run.system && !run.traffic) contents = 'this run has no packet capture';
   else if (figures.countedOnly) contents += ': where it says “counts only”, the packets are in traffic.pcapng';
   else if (figures.mode === 'density') contents += ': too many for arrows, zoom in to see them';
+  if (view.isLogical) contents += view.steps ? ' · in logical order, not to scale' : ' · zoom in for logical order';
   const start = run.clock.format(Math.max(view.first, 0), Math.max(view.duration / 100, 1));
   return `${duration(view.duration)} shown from ${start} · ${contents}`;
 }

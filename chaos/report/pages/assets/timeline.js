@@ -42,7 +42,7 @@ export class Timeline {
     /** Aborted when the other timeline replaces this one. */
     this.signal = this.#listeners.signal;
     this.state = new TimelineState(run);
-    this.view = new View(run.end);
+    this.view = new View(run.end, run.x);
     this.layout = new Layout(run);
     this.causes = new Causes(run);
     this.painter = new Painter($('chart'), run, this.view, this.layout, this.state);

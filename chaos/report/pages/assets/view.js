@@ -1,9 +1,20 @@
 // The visible range of the diagram, and the conversion between pixels and microseconds on the axis.
 
+import { firstNotBelow } from './sorted.js';
+
 export const GUTTER_MIN = 74;
+const STEPS_MAX = 1000; // more would be closer together than the pixels
 
 export class View {
-  constructor(end) {
+  /** Whether the events in view are spread evenly in their logical order, however close in time they are. */
+  isLogical = false;
+  #times;
+  #sortedTimes;
+  #steps = { first: NaN, last: NaN, at: /** @type {number[] | null} */ (null) };
+
+  /** @param {Float64Array} times Of all events. */
+  constructor(end, times = new Float64Array()) {
+    this.#times = times;
     this.end = Math.max(end, 1000);
     this.width = 800;
     this.height = 400;
@@ -28,10 +39,32 @@ export class View {
     return us >= this.first && us <= this.last;
   }
   x(us) {
-    return this.gutter + (us - this.first) / this.scale;
+    const { steps } = this;
+    if (!steps || !(us > this.first && us < this.last)) return this.gutter + (us - this.first) / this.scale;
+    const next = firstNotBelow(steps, us);
+    const step = next - (steps[next] - us) / (steps[next] - steps[next - 1]);
+    return this.gutter + (step / (steps.length - 1)) * this.span;
   }
   us(x) {
-    return this.first + (x - this.gutter) * this.scale;
+    const { steps } = this;
+    const share = (x - this.gutter) / this.span;
+    if (!steps || !(share > 0 && share < 1)) return this.first + (x - this.gutter) * this.scale;
+    const step = share * (steps.length - 1);
+    const previous = Math.floor(step);
+    return steps[previous] + (step - previous) * (steps[previous + 1] - steps[previous]);
+  }
+
+  /** In logical order, the times that are evenly spaced from edge to edge. Null if the axis is linear. */
+  get steps() {
+    if (!this.isLogical) return null;
+    const { first, last } = this;
+    if (first !== this.#steps.first || last !== this.#steps.last) {
+      this.#sortedTimes ??= Float64Array.from(new Set(this.#times)).sort();
+      const [from, to] = [firstNotBelow(this.#sortedTimes, first), firstNotBelow(this.#sortedTimes, last)];
+      const inside = to - from > STEPS_MAX ? null : [...this.#sortedTimes.slice(from, to)].filter((us) => us > first);
+      this.#steps = { first, last, at: inside && [first, ...inside, last] };
+    }
+    return this.#steps.at;
   }
 
   fit() {

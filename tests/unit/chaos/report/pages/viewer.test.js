@@ -10,6 +10,7 @@ import { describeEvent } from '../../../../../chaos/report/pages/assets/describe
 import { Layout } from '../../../../../chaos/report/pages/assets/layout.js';
 import { logColumns } from '../../../../../chaos/report/pages/assets/moment.js';
 import { faultsOf } from '../../../../../chaos/report/pages/assets/paint.js';
+import { lostSeries } from '../../../../../chaos/report/pages/assets/paint_messages.js';
 import { matchingEvents } from '../../../../../chaos/report/pages/assets/search.js';
 import { lastUpTo, Spans } from '../../../../../chaos/report/pages/assets/sorted.js';
 import { TimelineState } from '../../../../../chaos/report/pages/assets/state.js';
@@ -106,6 +107,34 @@ Deno.test('a search finds an operation once, as displayed or by its fields', () 
     const hits = matchingEvents(system, query).map((e) => describeEvent(system, e));
     assert.deepEqual(hits, ['db.0 add 2100: ok, affected by the violation']);
   }
+});
+
+Deno.test('a search for fields needs all of them, each with its whole value', () => {
+  const found = (query) => matchingEvents(replicas, query).map((e) => describeEvent(replicas, e));
+  const all = found('kind=role role=leader');
+  assert.ok(all.length > 1 && all.every((text) => text.includes('becomes leader')));
+  assert.deepEqual(found('ROLE=leader node=n2'), all.filter((text) => text.startsWith('n2 ')));
+  assert.deepEqual(found('role=lead'), []);
+  assert.deepEqual(found('kind=commit role=leader'), []);
+});
+
+Deno.test('lost messages become a band only if they are repeated at short distances', () => {
+  const start = [0, 0, 0, 0, 1e6, 1.1e6, 1.2e6, 1.3e6, 1.3e6, 5e6];
+  const run = /** @type {any} */ ({ messages: { start, from: [0, 0, 0, 0, 0, 0, 0, 0, 1, 0] } });
+  const view = new View(5e6);
+  assert.deepEqual(lostSeries({ run, view }, [...start.keys()]), { bands: [[4, 5, 6, 7]], single: [0, 1, 2, 3, 8, 9] });
+  view.show(1e6, 400e3);
+  assert.deepEqual(lostSeries({ run, view }, [4, 5, 6, 7]).bands, []);
+});
+
+Deno.test('logical order spaces the events in view evenly, and a pixel leads back to its time', () => {
+  const times = [100, 101, 103, 900];
+  const view = new View(2000, Float64Array.from([...times, 103, 1500]));
+  view.show(0, 1000);
+  view.isLogical = true;
+  const shares = times.map((us) => Math.round((100 * (view.x(us) - view.gutter)) / view.span));
+  assert.deepEqual(shares, [20, 40, 60, 80]);
+  for (const us of [-50, 0, 50, 102, 900, 1200]) assert.ok(Math.abs(view.us(view.x(us)) - us) < 1e-6);
 });
 
 Deno.test('a packet is in view at its departure and at its arrival', () => {
