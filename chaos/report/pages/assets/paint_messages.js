@@ -117,7 +117,8 @@ function paintBand(p, band) {
   // A role's name begins where the series does.
   const end = Math.min(right, p.view.width) - 3;
   p.words(label, end, top + BAND_HEIGHT / 2, { colour: BAD, size: 10, weight: 600, align: 'right' });
-  targets.push({ area: [left, top, right - left, BAND_HEIGHT], describe: () => `${text}\nZoom in to see each one.` });
+  const describe = () => `${text}\nHeartbeats are sampled. Zoom in to see each one.`;
+  targets.push({ area: [left, top, right - left, BAND_HEIGHT], describe });
 }
 
 function thinned(list, most) {
