@@ -407,8 +407,8 @@ class SchedulingCycle:
             slot, count = store.nodes.slot_of[placement.node], members[placement.node]
             if not store.precedence.is_clearing(slot):
                 continue
-            shared = store.placeholders.shared(job, slot)
-            with store.jobs.guard(job, "planning"), store.placeholders.lent(job, ordinals, shared):
+            others = [*store.placeholders.shared(job, slot), *store.placeholders.lower(job, slot)]
+            with store.jobs.guard(job, "planning"), store.placeholders.lent(job, ordinals, others):
                 # The first check is much cheaper, and usually fails.
                 lacks_room = FreeCapacity(store.nodes, store.attempts, slot).check(job, count)
                 if lacks_room or available_for(store, job, ordinal, placement, self._now_ms, count).check(job, count):

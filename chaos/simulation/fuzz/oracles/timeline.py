@@ -244,7 +244,9 @@ class ClusterModel:
         for attempt in self.live:
             if attempt.node == event.text("node"):
                 attempt.was_lost |= event.text("do") == "lost"
-                if evicts or event.text("state") == "draining":
+                # The state of a lost node is traced as lost, so a change of it may be a drain.
+                may_drain = (event.text("do"), event.text("state")) == ("state", "lost")
+                if evicts or may_drain or event.text("state") == "draining":
                     attempt.causes.add(Cause.MOVED)
 
     def _ran(self, event: Event) -> None:
@@ -253,6 +255,9 @@ class ClusterModel:
             return
         attempt.is_fenced |= event.text("on_disconnect") == "stop"
         if event.text("do") == "began":
+            later = (other for other in attempt.job.attempts if other.allocation == attempt.allocation)
+            if not attempt.has_begun and any(other.epoch > attempt.epoch for other in later):
+                attempt.causes.add(Cause.MOVED)  # it had been replaced before it ever ran
             attempt.has_begun = attempt.is_running = True
         elif event.text("do") == "emptied":
             attempt.is_running = False

@@ -125,7 +125,10 @@ def _belongs_on(store: StateStore, job: JobRecord, slot: int) -> bool:
     """
     if _accepts(store, job.spec, slot):
         return True
-    row = job.newest_row(job.ordinal_on.get(slot, NONE))
+    ordinal = job.ordinal_on.get(slot, NONE)
+    if ordinal != NONE and not store.nodes.entries[slot].lost_index and store.retention.suits(job, slot):
+        return True  # the node has only registered again, and the allocation must keep its place and its quota
+    row = job.newest_row(ordinal)
     return store.is_live(row) and not store.attempts.stop_index[row] and not _must_leave(store, slot)
 
 

@@ -101,6 +101,18 @@ def test_copy_on_a_lost_node_gives_way_only_to_fencing_or_a_started_replacement(
     assert (not run.problems()) if is_cause else ("had not started" in run.problems())
 
 
+@pytest.mark.parametrize("starts_late", [True, False])
+def test_copy_that_was_replaced_before_it_ran_may_be_stopped(starts_late):
+    run = Run()
+    run.submit("late")
+    attempt = run.place("late", "a2", starts=not starts_late)
+    run.commit("node", do="lost", node="a2", state="lost")
+    run.place("late", "a1", starts=False)
+    run.run("began", attempt)
+    run.run("stop", attempt, reason="stopped")
+    assert ("had not started" in run.problems()) != starts_late
+
+
 @pytest.mark.parametrize("is_pinned", [True, False])
 def test_crash_loop_is_replaced_only_if_it_may_use_another_node(is_pinned):
     run = Run(nodeSelector={"skerry/node": "a1"} if is_pinned else {})

@@ -404,6 +404,14 @@ def test_waiting_replacement_preempts_before_its_copy_stops(kind: str) -> None:
     assert 1 not in world.state.store.revisions.in_use(world.state.store.jobs.by_id[WEB]) or kind == "canary"
 
 
+def test_nominee_takes_the_place_of_a_lower_priority_without_waiting_for_its_victim() -> None:
+    world = Cluster(spec("victim", 500, priority=-1), spec(cpu=500))
+    world.submit(spec("urgent", 500, priority=1))
+    world.settle()
+    world.ends("default/web.0", BAD)
+    assert (world.settle(), stopping(world)) == (["urgent.0"], ["default/victim.0"])
+
+
 def test_recreate_preempts_nothing_unless_all_its_copies_would_fit() -> None:
     world = two_nodes(spec(replicas=2, **RECREATE), spec("low", 400, priority=-1), spec("peer", 400))
     world.submit(spec(cpu=900, replicas=2, **RECREATE))
@@ -999,6 +1007,17 @@ def test_system_recreate_does_not_count_on_the_quota_that_another_node_keeps() -
     world.submit(spec(cpu=900, kind="system", **RECREATE))
     finish(world)
     assert live(world, "web") == 1
+
+
+def test_system_job_keeps_its_quota_until_a_new_sandboxer_has_settled() -> None:
+    world = Cluster(spec(kind="system", on_disconnect="stop", **on("a1")))
+    world.register("a2", cpu=1000)
+    set_quota(world, 600)
+    world.submit(spec("later", 100))
+    world.register("a1", cpu=1000, incarnation="i2")
+    world.report("default/web.0", "exited", BAD, incarnation="i2")
+    assert not world.state.store.nodes.entries[0].settled
+    assert world.settle(20_000) == []
 
 
 def test_waiting_recreate_starts_the_old_revision_on_a_new_node() -> None:
