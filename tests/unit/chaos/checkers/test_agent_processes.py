@@ -15,7 +15,7 @@ from chaos.checkers.base import RuleChecker
 from chaos.checkers.node_leases import Fencing
 from chaos.checkers.raft.elections import TermMonotonic
 from chaos.checkers.scheduler.placement import capacity, one_bind_per_attempt
-from chaos.report.story import workloads
+from chaos.report.story import nodes, workloads
 from chaos.scenario.metrics import metrics, sometimes
 from chaos.trace.attempts import attempts, gap_ms, overlap_ms, relocations
 from chaos.trace.events import Event, Trace
@@ -322,7 +322,7 @@ def test_summary_reports_fencing_node_loss_and_replacement():
     trace = run.trace
     texts = [
         sentence.sentence.text
-        for tell in (workloads.lease_expiries, workloads.node_losses, workloads.replacements)
+        for tell in (workloads.lease_expiries, nodes.node_losses, workloads.replacements)
         for sentence in tell(trace)
     ]
     assert texts == [
