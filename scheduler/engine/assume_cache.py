@@ -79,6 +79,10 @@ class AssumedWorkloads:
         total[-1] = 0  # nodes without a domain were added at index -1, but count nowhere
         return total
 
+    def counts(self, job: str) -> Mapping[int, int]:
+        """Return a group's assumed allocations by slot."""
+        return self._counts.get(job, {})
+
     def _validate_cache(self) -> bool:
         """Return whether the cached sums are still valid, and drop them if not."""
         if self._generation != self._workloads.generation:

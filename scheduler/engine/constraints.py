@@ -64,18 +64,13 @@ def node_affinity_mask(nodes_meta: NodeMetadata, request: PlacementRequest) -> M
 def spread_filters(nodes_meta: NodeMetadata, request: PlacementRequest, workloads: WorkloadIndex) -> list[DomainFilter]:
     """Return the filters of the request's hard topology spread constraints.
 
-    A workload may always return to the domain of its held place, as a restarting pod does in Kubernetes. The skew may
-    have grown meanwhile, such as by a new node that is full. Two held places would then keep each other empty.
+    A domain may always take back as many workloads as the job holds places in it, just as Kubernetes does not move a
+    restarting pod. The skew may have grown meanwhile, such as by a new node that is full. The job's held places would
+    then keep each other empty.
     """
-    new = request.incoming
-    found = topology_spread.spread_filters(
-        request.rules.spread, new.namespace, new.labels, workloads, _spread_nodes(nodes_meta, request)
-    )
-    if workloads.returning is not None and workloads.returning[0] is new:
-        for domain_filter in found:
-            domain = domain_filter.domain_of.item(workloads.returning[1])
-            domain_filter.passes[domain] = domain >= 0
-    return found
+    new, nodes = request.incoming, _spread_nodes(nodes_meta, request)
+    unfilled = workloads.unfilled_places(new)
+    return topology_spread.spread_filters(request.rules.spread, new.namespace, new.labels, workloads, nodes, unfilled)
 
 
 def affinity_filters(

@@ -101,11 +101,11 @@ class Overdue(Struct, frozen=True):
     lease_ns: int
     """The duration that the leader has waited for. After an election, it includes the time to reconnect."""
     is_inherited: bool = False
-    """Whether its silence counts from this leader's election."""
+    """Whether the node's silence counts from this leader's election, and not from a renewal."""
     excused_ns: int = 0
-    """How much of the silence does not count, because the leader was stalled."""
+    """The part of `silent_ns` that does not count, because the leader was stalled."""
     overdue_ns: int = 0
-    """For how long it could have been declared lost already."""
+    """The time since the node could first have been declared lost."""
 
 
 class ExpiryCheck(Struct, frozen=True):

@@ -498,27 +498,32 @@ class VoteDurability(ConfigurationRule, DurabilityRule):
 
 
 class OnlyVotersVote(ConfigurationRule):
-    """A store votes only if its own configuration lists it as a voter. An empty store never votes."""
+    """A store votes only if its own or the candidate's configuration lists it as a voter. An empty one never votes."""
 
     name = "only-voters-vote"
     empty_reason = "no vote by a store with a known configuration"
 
     def __init__(self) -> None:
         super().__init__()
-        self._has_configuration = False
+        self._last_note: dict[str, Event] = {}
+        """By replica, the last event with its configuration."""
 
     def on_note(self, event: Event) -> None:
         """Track configuration changes."""
-        self._has_configuration = self._configs.note(event) is not None or self._has_configuration
+        if self._configs.note(event) is not None:
+            self._last_note[event.n] = event
 
     def on_vote(self, event: Event) -> None:
         """Check that the store is a voter."""
         node, store = self._configs.store_key(event)
-        if not store or not self._has_configuration:
+        if not store or not self._last_note:
             return
         self.verdict.checked += 1
         known = self._configs.recent(event)
-        if not any(config.may_vote(node, store) for config in known):
+        # A learner may be asked for its vote before it has received its promotion (dissertation §4.1).
+        asked_by = self._last_note.get(event.text("candidate"))
+        of_candidate = self._configs.recent(asked_by) if known and asked_by is not None else []
+        if not any(config.may_vote(node, store) for config in (*known, *of_candidate)):
             names = f"configuration {known[0].index} does not name" if known else "it knows no configuration that names"
             evidence = [known[0].event] if known else []
             self.verdict.violated(

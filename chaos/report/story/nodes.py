@@ -94,7 +94,7 @@ def _describe_change(closed: Event, refusals: list[Event], opened: list[Event]) 
 
 
 def _gaps_between_sessions(trace: Trace) -> list[tuple[Event, list[Event], list[Event]]]:
-    """Return the end of each session that was not replaced at once, the failed tries, and the next one if any."""
+    """Return the times at which an agent had no session, as `conn` events: (closed, refused ones, opened if any)."""
     nodes = {event.text("node") for event in trace.derive(node_changes)} - set(trace.voters)
     gaps: list[tuple[Event, list[Event], list[Event]]] = []
     open_gaps: dict[tuple[str, str], tuple[Event, list[Event], list[Event]]] = {}

@@ -155,7 +155,7 @@ def nothing_held(self: Placeholders, placeholder: Placeholder) -> Charge:
     lesson="a system job that leaves its old nodes before a new one has room runs nowhere",
 )
 def any_node_has_room(store: StateStore, job: JobRecord, slot: int) -> bool:
-    """Take every node that a new revision selects for one on which the job will run."""
+    """Assume that a system job has room on every node that its new revision selects."""
     return True
 
 

@@ -195,13 +195,27 @@ class ExtraWorkloads(Protocol):
         """Return a counter's sums including these workloads."""
         ...
 
+    def counts(self, job: str) -> Mapping[int, int]:
+        """Return a group's workloads by slot."""
+        ...
+
+
+class Returning(Struct, frozen=True):
+    """The held places that are lent to their own job. Both counters are by slot."""
+
+    incoming: object
+    """The job's `IncomingWorkload`."""
+    group: str
+    places: Counter[int]
+    planned_before: Counter[int]
+    """The group's hypothetical and assumed workloads when the loan began."""
+
 
 class WorkloadIndex:
     """All workload groups, and the counters that rules have requested.
 
     Attributes:
         generation: Changes whenever jobs may count towards different counters than before.
-        returning: The incoming workload whose held place is lent to it at the moment, and the slot of that place.
     """
 
     def __init__(self, groups: Mapping[str, WorkloadGroup] | None = None) -> None:
@@ -228,7 +242,7 @@ class WorkloadIndex:
         """Index key -> the counters restricted to it. Unrestricted counters are under None."""
         self._assumed: ExtraWorkloads | None = None
         self.generation = 0
-        self.returning: tuple[object, int] | None = None
+        self._returning: Returning | None = None
         for job, group in (groups or {}).items():
             self.put(job, group)
 
@@ -405,13 +419,30 @@ class WorkloadIndex:
             self.add(job, slot)
 
     @contextmanager
-    def returning_to(self, incoming: object, slot: int) -> Iterator[None]:
-        """Set `returning` inside the context."""
-        before, self.returning = self.returning, (incoming, slot)
+    def returning_to(self, incoming: object, group: str, slots: Sequence[int]) -> Iterator[None]:
+        """Record inside the context that a job's held places on these nodes are lent to the job itself."""
+        before = self._returning
+        # A gang's places are lent together, and then again for the check of each member.
+        if slots and (before is None or before.incoming is not incoming):
+            self._returning = Returning(incoming, group, Counter(slots), self._planned(group))
         try:
             yield
         finally:
-            self.returning = before
+            self._returning = before
+
+    def unfilled_places(self, incoming: object) -> Mapping[int, int]:
+        """Return by slot how many places are lent to a job, less the workloads that were planned for it since."""
+        returning = self._returning
+        if returning is None or returning.incoming is not incoming:
+            return {}
+        unfilled = returning.places.copy()
+        unfilled.subtract(self._planned(returning.group) - returning.planned_before)
+        return unfilled
+
+    def _planned(self, group: str) -> Counter[int]:
+        planned = Counter(self._hypothetical.get(group, {}))
+        planned.update({} if self._assumed is None else self._assumed.counts(group))
+        return planned
 
     def get_counter(
         self, query: CountQuery, domain_of: Int64s, counted: Callable[[], Mask] | None = None
@@ -504,8 +535,8 @@ class DomainFilter(Struct, frozen=True):
     """The counter that exceeds `limit` in rejected domains. None if the rule is not an upper limit."""
     limit: int = 0
     """The highest count that passes."""
-    limit_for: Callable[[Int64s], int] | None = None
-    """Computes `limit` from the sums by domain. None if the limit is fixed."""
+    limit_for: Callable[[Int64s], int | Int64s] | None = None
+    """Computes the limit, or one for each domain, from the sums by domain. None if the limit is fixed."""
 
     def node_mask(self) -> Mask:
         """Return the nodes that pass."""
@@ -547,7 +578,7 @@ class RunningFilters:
                 domain_filter.passes[domain] = count <= domain_filter.limit
             else:
                 # A spread limit rises with the emptiest domain, so other domains may pass again.
-                domain_filter.passes[:-1] = sums[:-1] <= domain_filter.limit_for(sums)
+                domain_filter.passes[:-1] = (sums <= domain_filter.limit_for(sums))[:-1]
 
 
 def all_admit(domain_filters: Sequence[DomainFilter], slot: int) -> bool:

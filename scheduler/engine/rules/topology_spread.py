@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from decimal import Context, Decimal
 from functools import lru_cache, partial
+from types import MappingProxyType
 from typing import Final
 
 import numpy as np
@@ -62,8 +63,12 @@ def spread_filters(
     labels: Mapping[str, str],
     workloads: WorkloadIndex,
     nodes: SpreadNodes,
+    exempt: Mapping[int, int] = MappingProxyType({}),
 ) -> list[DomainFilter]:
-    """Return one filter per hard constraint, for the domains within `maxSkew`. Nodes without a domain fail."""
+    """Return one filter per hard constraint, for the domains within `maxSkew`. Nodes without a domain fail.
+
+    `exempt` says by slot how many more workloads the node's domain takes regardless of the skew.
+    """
     constraints = hard(constraints)
     topologies = [nodes.topology.domains(constraint.topology_key) for constraint in constraints]
     found = []
@@ -78,9 +83,10 @@ def spread_filters(
         sums = workloads.sums(counter)
         limit_for = partial(_limit, constraint, counter.present, int(selects(constraint, labels)))
         limit = limit_for(sums)
-        passes = sums <= limit
+        limits_for = _with_exemptions(limit_for, sums, domain_of, exempt) if exempt else limit_for
+        passes = sums <= (limits_for(sums) if exempt else limit)
         passes[-1] = False
-        found.append(DomainFilter(domain_of, passes, counter, limit, limit_for))
+        found.append(DomainFilter(domain_of, passes, counter, limit, limits_for))
     return found
 
 
@@ -134,6 +140,16 @@ def _weight(size: int) -> int:
 def _limit(constraint: SpreadConstraint, present: Int64s, incoming: int, sums: Int64s) -> int:
     """Return the highest count at which a domain can take `incoming` more workloads."""
     return _min_count(constraint, sums, present) + constraint.max_skew - incoming
+
+
+def _with_exemptions(
+    limit_for: Callable[[Int64s], int], sums: Int64s, domain_of: Int64s, exempt: Mapping[int, int]
+) -> Callable[[Int64s], int | Int64s]:
+    """Return a limit for each domain that is high enough for the `exempt` workloads on top of the current `sums`."""
+    by_domain = np.zeros_like(sums)
+    np.add.at(by_domain, domain_of[list(exempt)], list(exempt.values()))
+    at_least = np.where(by_domain > 0, sums + by_domain - 1, -1)
+    return lambda later_sums: np.maximum(limit_for(later_sums), at_least)
 
 
 def _min_count(constraint: SpreadConstraint, sums: Int64s, present: Int64s) -> int:

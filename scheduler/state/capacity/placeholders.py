@@ -289,16 +289,15 @@ class Placeholders:
                 own = [charge for ordinal in ordinals for charge in self.inherited(job, ordinal)]
                 for charge in own:
                     self.ledger.lend(charge)
-                if job.spec.rules.spread and len(own) == 1 and self._has_met_its_rules(job, own[0].ordinal):
-                    stack.enter_context(self._jobs.workloads.returning_to(job.incoming, own[0].slot))
+                if job.spec.rules.spread and not job.replaces:
+                    slots = [charge.slot for charge in own if self._has_met_its_rules(job, charge.ordinal)]
+                    stack.enter_context(self._jobs.workloads.returning_to(job.incoming, job.planned_group, slots))
             for charge in others:
                 self.ledger.lend(charge)
             yield
 
     def _has_met_its_rules(self, job: JobRecord, ordinal: int) -> bool:
         """Return whether an allocation ran in its place with this revision, or a rollout reserved the place for it."""
-        if job.replaces or (job.spec.gang and len(job.pending) > 1):  # members that start together are checked afresh
-            return False
         row, reserves = job.newest_row(ordinal), job.spec.workload.kind != "batch" and not job.spec.update.on_delete
         return reserves or (row != NONE and self._attempts.version[row] >= job.revision_start)
 

@@ -149,6 +149,17 @@ def affinity_model(profile: Profile, load: Iterable[Call]) -> AffinityModel:
     return AffinityModel({qualified_name(call.target): call.job for call in load if call.job}, nodes)
 
 
+def _take_held_place(held: dict[str, Placement], allocation: str, placement: Placement, *, is_gang: bool) -> str:
+    """Remove the held place that an allocation takes, and return its node. A gang's members may exchange theirs."""
+    own = held.pop(allocation, (placement[0], ANYWHERE))
+    if is_gang and own != placement:
+        for member, place in held.items():
+            if place == placement:
+                held[member], own = own, place
+                break
+    return own[1]
+
+
 def check_affinity(trace: Trace, model: AffinityModel) -> list[Failure]:
     """Return the first placement that violated an affinity or spread rule when it was committed, if any."""
     if not model.has_rules:
@@ -179,7 +190,7 @@ def check_affinity(trace: Trace, model: AffinityModel) -> list[Failure]:
             if event.has("held"):
                 held[allocation] = job, node
         else:
-            _, home = held.pop(allocation, (job, ANYWHERE))
+            home = _take_held_place(held, allocation, (job, node), is_gang=bool(model.files.get(job, {}).get("gang")))
             home = volume_nodes.get(allocation, home)
             if event.has("volumes"):  # its place returns to it when its node does, as after a drain
                 volume_nodes[allocation] = node

@@ -221,6 +221,10 @@ class History:
                 # A fault that is not aimed at one node may cost the replicas their leader.
                 for node in [event.text("target")] if event.text("target") in self.silent else self.silent:
                     self.silent[node].append(period)
+            case "node" if event.text("do") == "register" and self.silent.get(event.text("node")):
+                # A rebooted node with fenced work is refused until its old lease has expired.
+                periods = self.silent[event.text("node")]
+                periods.append(Period(periods[-1].start_s, event.t))
             case "heal":
                 self._faults[event.text("id")].end_s = event.t + RECONNECT_S
 

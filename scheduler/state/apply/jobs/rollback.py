@@ -78,18 +78,26 @@ def is_at_fault(store: StateStore, job: JobRecord, step: Step, now_ms: int) -> b
     return bool(waiting) and _fails_to_fit(store, job, together, now_ms)
 
 
-def last_loss_ms(store: StateStore, job: JobRecord, ordinals: Sequence[int]) -> int:
-    """Return when a node's failure last displaced one of these allocations, in Unix milliseconds, or 0.
+def last_displaced_ms(store: StateStore, job: JobRecord, ordinals: Sequence[int]) -> int:
+    """Return when one of these allocations was last placed anew through no fault of its revision, in Unix ms, or 0.
 
-    Its replacement may be placed at once. The time on the failed node would then count against the revision.
+    That may happen between two steps of the rollout. The time before it would then count against the revision.
     """
     attempts, latest_ms = store.attempts, 0
     for ordinal in ordinals:
         for row, previous in pairwise(attempts.chain(job.newest_row(ordinal))):
-            end = attempts.exits.get(previous)
-            if end.reason in _NODE_FAILURES if end else attempts.lost_index[previous]:
+            if _was_displaced(store, job, previous):
                 latest_ms = max(latest_ms, attempts.placed_ms[row])
     return latest_ms
+
+
+def _was_displaced(store: StateStore, job: JobRecord, row: int) -> bool:
+    """Return whether an attempt's node failed, or the current revision had to make way, as for a drain."""
+    attempts, end = store.attempts, store.attempts.exits.get(row)
+    if end.reason in _NODE_FAILURES if end else attempts.lost_index[row]:
+        return True
+    # A gang also stops its members when one of them crashes.
+    return attempts.stop_index[row] > 0 and attempts.version[row] >= job.revision_start and not job.spec.gang
 
 
 def _fails_to_run(store: StateStore, job: JobRecord, row: int) -> bool:

@@ -226,8 +226,8 @@ def test_revert_excuses_only_what_its_target_stored_meanwhile(target: str, saved
     assert (finding(made, "vote-durability").ok is not False) is is_excused
 
 
-def learner_votes(made: TraceBuilder) -> None:
-    for note in made.lines("note", "n3"):
+def learner_votes(made: TraceBuilder, believed_by: tuple[str, ...] = ("n1", "n2", "n3")) -> None:
+    for note in (note for node in believed_by for note in made.lines("note", node)):
         if "voters" in note:
             note["voters"] = {"n1": f"{'n1':0>32}", "n2": f"{'n2':0>32}"}
             note["learners"] = {"n3": f"{'n3':0>32}"}
@@ -1161,6 +1161,12 @@ def test_a_forgery_is_found_and_its_events_are_named(forge: Forge, invariant: st
     assert found.refs, "a violation names its events"
     assert set(found.refs) <= refs
     assert found.detail
+
+
+def test_learner_may_vote_for_a_candidate_that_knows_of_its_promotion() -> None:
+    made = full_run()
+    learner_votes(made, believed_by=("n3",))
+    assert finding(made, "only-voters-vote").ok is True
 
 
 def test_exit_reported_as_the_last_process_ends_is_valid() -> None:

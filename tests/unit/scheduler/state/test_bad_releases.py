@@ -808,6 +808,21 @@ def test_rollback_waits_while_the_node_of_the_unready_copy_is_silent(silence_ms:
     assert command is not None or due_ms is not None
 
 
+def test_time_before_a_drain_does_not_count_towards_a_rollback() -> None:
+    cluster = Cluster(nodes=1, replicas=1, strategy=ROLLS_BACK)
+    cluster.release("bad")
+    cluster.cordon("a1", "draining")
+    cluster.evaluate()
+    cluster.nodes_act()
+    cluster.cordon("a1", "ready")
+    cluster.now_ms += 1_000
+    cluster.nodes_act()  # the rollout takes no step while the copy is down
+    cluster.settle(seconds=DEADLINE_S - 5)
+    assert not cluster.was_rolled_back()
+    cluster.settle(seconds=10)
+    assert cluster.was_rolled_back()
+
+
 def test_time_on_a_node_that_is_then_lost_does_not_count_towards_a_rollback() -> None:
     cluster = Cluster(strategy=SURGE | {"auto_rollback": True})
     cluster.release("bad")

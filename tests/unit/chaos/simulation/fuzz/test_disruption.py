@@ -80,6 +80,16 @@ def test_only_a_drain_of_its_own_node_explains_a_stop(node, state):
     assert (not run.problems()) == ((node, state) == ("a1", "draining"))
 
 
+@pytest.mark.parametrize(
+    ("do", "node", "is_cause"), [("state", "a1", True), ("state", "a2", False), ("lost", "a1", False)]
+)
+def test_lost_node_explains_a_stop_only_if_an_operator_changed_its_state(do, node, is_cause):
+    run = Run()
+    run.commit("node", do=do, node=node, state="lost")
+    run.stop(run.web)
+    assert (not run.problems()) == is_cause
+
+
 @pytest.mark.parametrize("priority", [0, 1])
 def test_only_a_higher_priority_may_preempt(priority):
     run = Run()

@@ -1089,6 +1089,29 @@ def test_gang_member_returns_although_a_full_node_has_raised_its_skew() -> None:
     assert finish(world) == ["web.1"]
 
 
+@pytest.mark.parametrize("event", ["reboot", "crash"])
+def test_whole_gang_returns_although_a_full_node_has_raised_its_skew(event: str) -> None:
+    world = Cluster(spec(cpu=300, **KINDS["gang"], **SPREAD))
+    world.register("a2", cpu=100)
+    if event == "reboot":
+        world.register("a1", cpu=1000, boot="b2")
+    else:
+        world.ends("default/web.0", BAD)
+        world.ends("default/web.1", BAD)
+    assert finish(world) == ["web.0", "web.1"]
+
+
+def test_returning_gang_takes_no_more_than_its_places_in_one_domain() -> None:
+    world = Cluster()
+    world.register("a2", cpu=300)
+    world.submit(spec(cpu=300, **KINDS["gang"] | {"replicas": 3}, **SPREAD))
+    assert len(finish(world)) == 3
+    world.register("a3", cpu=100)
+    world.register("a1", cpu=1000, boot="b2")
+    world.register("a2", cpu=100, boot="b2")
+    assert (finish(world), live(world, "web")) == ([], 0), "all three fit on a1, which had two"
+
+
 def test_batch_update_that_adds_a_spread_rule_follows_it() -> None:
     world = Cluster(spec(cpu=300, replicas=2, kind="batch"))
     world.register("a2", cpu=1000)
