@@ -161,6 +161,19 @@ def test_only_a_higher_priority_may_take_the_place_of_a_replacement(resource, no
     assert (f"took its {resource}" in run.problems()) == (priority <= 0)
 
 
+@pytest.mark.parametrize("neighbour_millicores", [400, 500])
+def test_place_is_not_expected_to_be_held_on_an_overallocated_node(neighbour_millicores):
+    run = Run()
+    run.submit("neighbour")
+    neighbour = {"job": "default/neighbour", "allocation": "default/neighbour.0", "epoch": run.index + 1}
+    run.commit("place", do="bind", node="a1", requests={"cpu_millicores": neighbour_millicores}, **neighbour)
+    run.submit("queued")
+    run.submit("web", **UPDATE)
+    run.stop(run.web)
+    run.place("queued", "a1")
+    assert ("took its CPU" in run.problems()) == (neighbour_millicores == 400)
+
+
 @pytest.mark.parametrize("is_stopped", [False, True])
 def test_higher_priority_forfeits_a_place_only_if_no_quota_is_spare(is_stopped):
     run = Run()
