@@ -25,6 +25,7 @@ from scheduler.engine.rules import gpus, selectors, taints, topology_spread
 from scheduler.engine.rules.domain_counts import combined_mask
 from scheduler.engine.rules.resources import format_port
 from scheduler.engine.rules.selectors import Int64s, Mask
+from scheduler.engine.rules.topology_spread import hard
 from scheduler.engine.selection import preference_scores
 from scheduler.errors import NeverFits
 from scheduler.explain.choices import placement_reasons
@@ -58,6 +59,7 @@ from scheduler.state import views
 from scheduler.state.apply.jobs.dependencies import describe_awaited
 from scheduler.state.apply.jobs.deployment import without_places
 from scheduler.state.apply.jobs.system_jobs import excluded_nodes, open_nodes
+from scheduler.state.capacity.places import Charge
 from scheduler.state.capacity.replacements import is_too_large
 from scheduler.state.cluster_state import ClusterState
 from scheduler.state.tables.allocations import NONE
@@ -142,10 +144,19 @@ def _explain(state: ClusterState, record: JobRecord, now_ms: int, absent: Sequen
         record = state.store.revisions.record(record, ordinal or 0)
     placeholders = state.store.placeholders
     own = record.pending.ordinals() if record.spec.gang else [ordinal or 0]
-    with placeholders.lent(record, own, [*placeholders.shared(record), *placeholders.lower(record)]):
+    others = [*placeholders.shared(record), *placeholders.lower(record), *_quota_of_old_nodes(state, record)]
+    with placeholders.lent(record, own, others):
         explanation = _explain_allocation(state, record, ordinal, now_ms, absent)
     whys = explanation.reason, describe_waiting_replacements(state, record.stored, now_ms)
     return replace(explanation, reason="; ".join(filter(None, whys)) + feature_notes(state.store, record))
+
+
+def _quota_of_old_nodes(state: ClusterState, job: JobRecord) -> list[Charge]:
+    """Return the quota that a system job frees when it leaves the nodes that its new revision does not select."""
+    store = state.store
+    slots = excluded_nodes(store, job.stored) if job.is_system and job.rollout.is_active else ()
+    rows = filter(store.is_holding, (job.newest_row(job.ordinal_on[slot]) for slot in slots))
+    return [Charge(job, NONE, NONE, store.attempts.usage(row), row) for row in rows]
 
 
 def _explain_allocation(
@@ -293,9 +304,16 @@ def describe_waiting_replacements(state: ClusterState, job: JobRecord, now_ms: i
     may_preempt = job.spec.preemption != "Never" and state.store.nodes.by_priority.any_below(job.spec.priority)
     return (
         f"the rollout does not stop {names}{more} until there is a place for the replacement: "
-        f"{remedies or 'they do not fit together, or the free capacity or quota is held for other jobs'}"
+        f"{remedies or _unknown_obstacle(job)}"
         f"{'; it preempts lower priorities if that is enough' * may_preempt}"
     )
+
+
+def _unknown_obstacle(job: JobRecord) -> str:
+    """Say what can keep replacements from nodes on which each would fit alone."""
+    if hard(job.spec.rules.spread) or job.spec.rules.pod_affinity.required_anti:
+        return "together they would break the job's spread or anti-affinity rule, or the free capacity is held"
+    return "they do not fit together, or the free capacity or quota is held for other jobs"
 
 
 def _remedies_in_place(state: ClusterState, job: JobRecord, row: int) -> str:

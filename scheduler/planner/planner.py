@@ -67,9 +67,10 @@ from msgspec.structs import replace
 
 from scheduler.engine import filters
 from scheduler.engine.assume_cache import Assumption
-from scheduler.engine.constraints import has_workload_rules
+from scheduler.engine.constraints import has_workload_rules, namespace_labels
 from scheduler.engine.inputs import PlacementRequest, VolumeRule
 from scheduler.engine.rules.domain_counts import DomainFilter
+from scheduler.engine.rules.pod_affinity import has_self_affinity
 from scheduler.engine.rules.resources import Amounts
 from scheduler.engine.rules.selectors import Int64s, Mask
 from scheduler.engine.rules.topology_spread import hard, selects
@@ -660,6 +661,8 @@ class SchedulingCycle:
                 within = [*within, gang.only(self.table, filters.volumes_mask(self.table.view, rule))]
             picker = NodePicker(self.table, job.id, request, within, self._withheld)
             penalties, excluded = self._penalties(job, ordinal), self._state.excluded_nodes(job)
+            if has_self_affinity(job.incoming, namespace_labels):  # its siblings could not follow it to any other node
+                penalties = dict.fromkeys(self._returning, -1) | dict(penalties)
             slot, victims = picker.least_penalized(key[0], penalties, excluded), None
             decided_by: Rule = "system" if job.is_system else "held" if rule.node else "score"
             choice = self._choice(decided_by, picker, ordinal, slot, penalties)

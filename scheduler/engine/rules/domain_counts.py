@@ -422,9 +422,10 @@ class WorkloadIndex:
     def returning_to(self, incoming: object, group: str, slots: Sequence[int]) -> Iterator[None]:
         """Record inside the context that a job's held places on these nodes are lent to the job itself."""
         before = self._returning
-        # A gang's places are lent together, and then again for the check of each member.
-        if slots and (before is None or before.incoming is not incoming):
-            self._returning = Returning(incoming, group, Counter(slots), self._planned(group))
+        if slots:
+            places = Counter(slots)
+            places.update(self.unfilled_places(incoming))  # of an outer loan
+            self._returning = Returning(incoming, group, places, self._planned(group))
         try:
             yield
         finally:

@@ -23,7 +23,7 @@ from msgspec.structs import replace
 from scheduler.engine.rules.resources import Amounts
 from scheduler.engine.usage import Usage
 from scheduler.state.capacity import places
-from scheduler.state.capacity.places import NOTHING, SHARED, Charge, Ledger, Place, Tables
+from scheduler.state.capacity.places import COPY, NOTHING, SHARED, Charge, Ledger, Place, Tables
 from scheduler.state.pages import NamedRows, Section
 from scheduler.state.tables.allocations import NONE
 from scheduler.state.tables.jobs import JobRecord
@@ -285,21 +285,17 @@ class Placeholders:
     def lent(self, job: JobRecord, ordinals: Iterable[int], others: Iterable[Charge] = ()) -> Iterator[None]:
         """Release the own places of these allocations, and other placeholders, inside the context."""
         with self.ledger.trial(), ExitStack() as stack:
-            if job.replaces or self.has(job):
-                own = [charge for ordinal in ordinals for charge in self.inherited(job, ordinal)]
-                for charge in own:
-                    self.ledger.lend(charge)
-                if job.spec.rules.spread and not job.replaces:
-                    slots = [charge.slot for charge in own if self._has_met_its_rules(job, charge.ordinal)]
-                    stack.enter_context(self._jobs.workloads.returning_to(job.incoming, job.planned_group, slots))
-            for charge in others:
-                self.ledger.lend(charge)
+            has_own = job.replaces or self.has(job)
+            own = [charge for ordinal in ordinals for charge in self.inherited(job, ordinal)] if has_own else []
+            lent = list(filter(self.ledger.lend, (*own, *others)))
+            if job.spec.rules.spread and not job.replaces:
+                # `Retention` keeps a place's COPY only if the place has met the job's spread rules.
+                held = (charge for charge in lent if charge.job.number == job.number and not charge.runs)
+                slots = [
+                    one.slot for one in held for _ in range(places.fit_count(one.place, job, one.place.get(COPY, 0)))
+                ]
+                stack.enter_context(self._jobs.workloads.returning_to(job.incoming, job.planned_group, slots))
             yield
-
-    def _has_met_its_rules(self, job: JobRecord, ordinal: int) -> bool:
-        """Return whether an allocation ran in its place with this revision, or a rollout reserved the place for it."""
-        row, reserves = job.newest_row(ordinal), job.spec.workload.kind != "batch" and not job.spec.update.on_delete
-        return reserves or (row != NONE and self._attempts.version[row] >= job.revision_start)
 
     def own_quota(self, job: JobRecord, ordinal: int) -> Amounts:
         """Return the quota that an allocation's placement frees: its placeholder's, and that of the copy it replaces.

@@ -261,12 +261,14 @@ class Ledger:
             for charge, sign in reversed(changes.values()):
                 self.add(charge, -sign)
 
-    def lend(self, charge: Charge) -> None:
-        """Release a place until the end of the current trial, unless it is lent already."""
+    def lend(self, charge: Charge) -> bool:
+        """Release a place until the end of the current trial. Return False if it is lent already."""
         key = charge.job.number, charge.ordinal, charge.slot, charge.row
-        if not any(key in changes for changes in self._trials):
-            self._trials[-1][key] = charge, -1
-            self.add(charge, -1)
+        if any(key in changes for changes in self._trials):
+            return False
+        self._trials[-1][key] = charge, -1
+        self.add(charge, -1)
+        return True
 
     def assume(self, charge: Charge) -> None:
         """Charge a place until the end of the current trial."""

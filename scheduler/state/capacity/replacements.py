@@ -74,6 +74,8 @@ def find(store: StateStore, job: JobRecord, chosen: Int64s, others: Int64s, now_
     search = _Search(store, job, now_ms)
     if not job.spec.update.is_rolling:
         return _find_all(store, job, search, chosen, rest)
+    if job.spec.gang and not job.live and not _fits_as_a_whole(store, job, np.append(chosen, others), now_ms):
+        return Found(chosen[:0])  # members that get the new revision start by themselves, so it would start in part
     if job.spec.rules.pod_affinity.required_anti and store.retention.shares_with_earlier_revision(job):
         # Shared places do not repel the job's own copies. A replacement must not end up where others are about to go.
         return Found(chosen[:0])
@@ -87,6 +89,12 @@ def find(store: StateStore, job: JobRecord, chosen: Int64s, others: Int64s, now_
     if waiting:
         allowed = np.concatenate([allowed, _substitutes(store, job, search, np.append(rest[STEP_MAX:], others))])
     return Found(np.concatenate([allowed, np.array(search.added, dtype=np.int64)]), waiting, search.growth)
+
+
+def _fits_as_a_whole(store: StateStore, job: JobRecord, members: Int64s, now_ms: int) -> bool:
+    search = _Search(store, job, now_ms)
+    with search.begin():
+        return search.add(members.tolist(), even_if_down=True)
 
 
 def find_first(store: StateStore, job: JobRecord, slots: Iterable[int], now_ms: int) -> Found | None:

@@ -26,7 +26,7 @@ from scheduler.engine.rules.selectors import required_node_affinity
 from scheduler.engine.rules.taints import untolerated
 from scheduler.engine.rules.topology_spread import hard
 from scheduler.model.resources import RESOURCES, amounts_of, capacity_fields
-from scheduler.model.types import ALL_POOLS, NodeState, ResolvedJob
+from scheduler.model.types import ALL_POOLS, LEAVING, NodeState, ResolvedJob
 from scheduler.state.blame import WorkingOn
 from scheduler.state.capacity import places
 from scheduler.state.capacity.free import FreeCapacity
@@ -246,10 +246,28 @@ class Retention:
             place, count = places.plus(place, before.place), min(count, before.count)
         kept = self._own_part(job, added, place)
         rest = places.minus(place, kept)
+        if self._has_new_spread_rules(job, ordinal):
+            # A place counts for spread, and exempts its allocation from the skew, only if it has met those rules.
+            kept = kept if self._was_reserved(job, ordinal) else places.without(kept, COPY)
+            rest = places.without(rest, COPY)
         if rest and (shares_rest or (not kept and self._expects_attempt(job, ordinal))):
             self._share(job, slot, rest, count, added.since_ms)
         if kept:
             self._put(self._new(job, ordinal, slot, kept, count, added.since_ms))
+
+    def _has_new_spread_rules(self, job: JobRecord, ordinal: int) -> bool:
+        """Return whether an allocation's next attempt has hard spread rules that differ from those of its last."""
+        row, rules = job.newest_row(ordinal), hard(self._revisions.record(job, ordinal).spec.rules.spread)
+        if not rules or row == NONE:
+            return False
+        return rules != hard(self._jobs.spec_of(job, self._attempts.version[row]).rules.spread)
+
+    def _was_reserved(self, job: JobRecord, ordinal: int) -> bool:
+        """Return whether an update has looked for an allocation's place. It does not if the job was stopped before."""
+        reserves = job.spec.workload.kind != "batch" and not job.spec.update.on_delete
+        return reserves and (
+            job.rollout.is_active or self._attempts.stop_index[job.newest_row(ordinal)] >= job.submitted_index
+        )
 
     def _share(self, job: JobRecord, slot: int, place: Place, count: int, now_ms: int) -> None:
         """Add to a shared placeholder whatever part of a place is free, and of use to the job."""
@@ -355,7 +373,9 @@ class Retention:
         spec, nodes, node = job.spec, self._nodes, self._nodes.entries[slot]
         if node.state is not NodeState.READY or slot in nodes.removed or (node.lost_index and not job.is_pinned):
             return False
-        return self.matches(job, slot) and not untolerated(spec.tolerations, node.all_taints())
+        # A node that shuts down cleanly is usually back soon, as after any reboot. If not, it is declared lost.
+        taints = [taint for taint in node.all_taints() if taint.key != LEAVING]
+        return self.matches(job, slot) and not untolerated(spec.tolerations, taints)
 
     def matches(self, job: JobRecord, slot: int) -> bool:
         """Return whether the job selects a node, and would fit there alone."""

@@ -78,17 +78,20 @@ def is_at_fault(store: StateStore, job: JobRecord, step: Step, now_ms: int) -> b
     return bool(waiting) and _fails_to_fit(store, job, together, now_ms)
 
 
-def last_displaced_ms(store: StateStore, job: JobRecord, ordinals: Sequence[int]) -> int:
-    """Return when one of these allocations was last placed anew through no fault of its revision, in Unix ms, or 0.
+def undisturbed_since_ms(store: StateStore, job: JobRecord, unready: Sequence[int]) -> int:
+    """Return since when the revision has failed without being displaced, in Unix milliseconds, or 0 for all along.
 
-    That may happen between two steps of the rollout. The time before it would then count against the revision.
+    An allocation may be displaced and placed anew between two steps of the rollout. The time before that must not count
+    against the revision. But one allocation that fails undisturbed is proof enough.
     """
-    attempts, latest_ms = store.attempts, 0
-    for ordinal in ordinals:
-        for row, previous in pairwise(attempts.chain(job.newest_row(ordinal))):
-            if _was_displaced(store, job, previous):
-                latest_ms = max(latest_ms, attempts.placed_ms[row])
-    return latest_ms
+    failing = [ordinal for ordinal in unready if _fails_to_run(store, job, job.newest_row(ordinal))]
+    times_ms = [_last_displaced_ms(store, job, ordinal) for ordinal in failing or unready]
+    return min(times_ms) if failing else max(times_ms, default=0)
+
+
+def _last_displaced_ms(store: StateStore, job: JobRecord, ordinal: int) -> int:
+    pairs = pairwise(store.attempts.chain(job.newest_row(ordinal)))
+    return next((store.attempts.placed_ms[row] for row, previous in pairs if _was_displaced(store, job, previous)), 0)
 
 
 def _was_displaced(store: StateStore, job: JobRecord, row: int) -> bool:

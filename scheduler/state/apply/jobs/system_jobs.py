@@ -43,10 +43,12 @@ def follow_nodes(store: StateStore, job: JobRecord, slots: Iterable[int], index:
     is_stranded, fallback = False, None
     if job.rollout.is_active:
         is_stranded = not any(_has_place(store, job, slot) for slot in open_nodes(store, job))
-        slots = dict.fromkeys([*slots, *excluded_nodes(store, job)])  # it may have been stranded until now
         stable = store.jobs.active_specs(job)[-1]
         if is_stranded and stable.full_kind == job.spec.full_kind:
             fallback = stable
+        # Being stranded, or no longer, changes which nodes it wants, although these nodes have not changed.
+        old_nodes = np.flatnonzero(selected_nodes(store, fallback) & ~selected).tolist() if fallback else ()
+        slots = dict.fromkeys([*slots, *(job.ordinal_on if excluded_nodes(store, job) else ()), *old_nodes])
     vacant = (ordinal for ordinal, slot in enumerate(job.system_slots) if slot == NONE)
     unused = (ordinal for ordinal in vacant if not store.is_live(job.newest_row(ordinal)))
     changed = []

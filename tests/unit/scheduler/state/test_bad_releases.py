@@ -823,6 +823,24 @@ def test_time_before_a_drain_does_not_count_towards_a_rollback() -> None:
     assert cluster.was_rolled_back()
 
 
+def test_bad_release_is_rolled_back_although_one_of_its_copies_is_preempted_now_and_then() -> None:
+    strategy = {"rollingUpdate": {"maxUnavailable": 2, "maxSurge": 0}, "auto_rollback": True}
+    cluster = Cluster(strategy=strategy, affinity=APART, **cpu("1000m"))
+    cluster.submit(cluster.file("bad"))
+    cluster.settle(seconds=3)
+    urgent = {
+        "command": ["/bin/a"],
+        "priority": 5,
+        "nodeSelector": {"skerry/node": cluster.formatted("default/web.0").node},
+    }
+    for number in range(3):
+        cluster.submit(resolve_object({"name": f"urgent{number}", **urgent, **cpu("3500m")}))
+        cluster.settle(seconds=3)
+        cluster.stop(f"urgent{number}")
+        cluster.settle(seconds=11)
+    assert cluster.was_rolled_back()
+
+
 def test_time_on_a_node_that_is_then_lost_does_not_count_towards_a_rollback() -> None:
     cluster = Cluster(strategy=SURGE | {"auto_rollback": True})
     cluster.release("bad")

@@ -14,7 +14,7 @@ from chaos.simulation.mutations import apply_mutations
 from scheduler.explain.placement import explain, why_not_placed
 from scheduler.model import commands
 from scheduler.model.networking.network import ClusterNetwork
-from scheduler.model.types import Gpus, Taint, TaintEffect
+from scheduler.model.types import LEAVING, Gpus, ResolvedJob, Taint, TaintEffect
 from scheduler.planner.planner import Planner
 from scheduler.state import views
 from scheduler.state.capacity import replacements, retention
@@ -1132,6 +1132,124 @@ def test_copy_with_a_place_does_not_count_as_down_while_a_stopping_sibling_repel
     for _ in range(2):
         finish(world)
     assert live(world, "web") == 3
+
+
+def test_place_that_no_rollout_reserved_does_not_waive_a_new_spread_rule() -> None:
+    world = Cluster(spec(cpu=300, replicas=3))
+    world.register("a2", cpu=100)
+    world.stop()
+    world.submit(spec(cpu=300, replicas=3, **SPREAD))  # while the copies are still stopping
+    finish(world)
+    assert live(world, "web") == 1
+
+
+@pytest.mark.parametrize("strategy", [RECREATE, {"strategy": {"rollingUpdate": {"maxUnavailable": 3}}}])
+def test_replacement_in_a_shared_place_returns_whatever_the_skew(strategy: dict[str, Any]) -> None:
+    world = Cluster(spec(cpu=300, replicas=3, **SPREAD, **strategy))
+    finish(world)
+    world.submit(spec(cpu=450, replicas=2, **SPREAD, **strategy))
+    assert len(stopping(world)) == 3
+    world.register("a2", cpu=100)
+    finish(world)
+    assert live(world, "web") == 2
+
+
+def test_rollout_that_a_spread_rule_blocks_says_so() -> None:
+    world = Cluster(spec(cpu=100, replicas=3, **SPREAD))
+    finish(world)
+    world.register("a2", cpu=50)
+    restart(world)
+    assert "spread" in why(world)
+
+
+@pytest.mark.parametrize("event", [restart, lambda world: world.register("a1", cpu=1000, boot="b2")])
+def test_copies_with_affinity_to_each_other_return_to_their_places(event: Callable[[Cluster], object]) -> None:
+    world = Cluster(spec(cpu=300, replicas=3, **RECREATE, **affinity("podAffinity", "web")))
+    finish(world)
+    world.register("a2", cpu=400)
+    event(world)
+    finish(world)
+    assert live(world, "web") == 3
+
+
+@pytest.mark.parametrize("kind", SERVICES)
+def test_place_is_kept_through_a_clean_shutdown_of_its_node(kind: str) -> None:
+    world = Cluster(spec(cpu=300, namespace="shop", **KINDS[kind]), spec("filler", 100, namespace="shop"))
+    finish(world)
+    rows = sorted(world.state.store.nodes.rows[0])
+    world.submit(spec("later", 700))
+    leaving = Taint(LEAVING, "", TaintEffect.NO_SCHEDULE)
+    world.apply(commands.SetNodeTaints("a1", (leaving,), (), world.now_ms))
+    for allocation in [world.state.store.allocation_of(row) for row in rows]:
+        world.ends(allocation, STOPPED)
+    world.apply(commands.SetNodeTaints("a1", (), ((LEAVING, ""),), world.now_ms))
+    world.settle(60_000)
+    assert (live(world, "later"), len(world.state.store.nodes.rows[0])) == (0, len(rows))
+
+
+def test_restart_of_a_gang_that_is_down_does_not_start_a_part_of_it() -> None:
+    world = Cluster(spec(cpu=400, gang=True, replicas=2))
+    finish(world)
+    world.register("a1", cpu=500, boot="b2")
+    restart(world)
+    assert (finish(world), live(world, "web")) == ([], 0)
+    world.register("a2", cpu=500)
+    finish(world)
+    assert live(world, "web") == 2
+
+
+def zones(*names: str) -> Cluster:
+    world = Cluster(labels={"z": names[0]})
+    for number, name in enumerate(names[1:], 2):
+        world.register(f"a{number}", cpu=1000, labels={"z": name})
+    return world
+
+
+def system_in(zone: str, **fields: Any) -> ResolvedJob:
+    return spec(kind="system", nodeSelector={"z": zone}, **fields)
+
+
+@pytest.mark.parametrize("strategy", [{}, RECREATE], ids=["rolling", "recreate"])
+@pytest.mark.parametrize("event", ["cordoned", "draining", "lost"])
+def test_system_job_returns_to_its_old_node_when_the_new_one_closes(strategy: dict[str, Any], event: str) -> None:
+    world = zones("old", "new")
+    world.submit(system_in("old", **strategy))
+    finish(world)
+    world.submit(system_in("new", release=2, **strategy))
+    if event == "lost":
+        world.lose("a2")
+    else:
+        world.cordon("a2", event)
+    finish(world)
+    assert live(world, "web") == 1
+
+
+@pytest.mark.parametrize("strategy", [{}, RECREATE], ids=["rolling", "recreate"])
+@pytest.mark.parametrize("event", [Cluster.cordon, Cluster.lose])
+def test_node_that_closed_while_a_system_job_was_stranded_does_not_stall_it(
+    strategy: dict[str, Any], event: Callable[[Cluster, str], object]
+) -> None:
+    world = zones("old", "new", "new")
+    for one in (system_in("old", **strategy), spec("b2", 900, **on("a2")), spec("b3", 900, **on("a3"))):
+        world.submit(one)
+    finish(world)
+    world.submit(system_in("new", **strategy))
+    event(world, "a3")
+    world.stop("b2")
+    finish(world)
+    world.settle(60_000)
+    assert (live(world, "web"), world.state.store.jobs.by_id[WEB].rollout.is_active) == (1, False)
+
+
+def test_system_job_that_waits_for_a_full_node_is_not_told_to_raise_its_quota() -> None:
+    world = zones("old", "new")
+    set_quota(world, 300)
+    world.submit(spec("full", 900, namespace="shop", **on("a2")))
+    world.submit(system_in("old", cpu=300))
+    finish(world)
+    world.submit(system_in("new", cpu=300))
+    assert "namespace set" not in why(world)
+    assert "a2" in why(world)
 
 
 # Random updates and events
