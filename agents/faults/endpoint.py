@@ -370,7 +370,8 @@ def _describe(attempt: WorkloadRecord, records: list[WorkloadRecord], listening_
             # A fault killed it. That causes no backoff, so only the fault holds its next run back.
             return msgspec.structs.replace(allocation, state="starting")
         state = "stopped" if current.exit.reason == stop_reasons.STOPPED else "exited"
-        return msgspec.structs.replace(allocation, state=state, is_backing_off=_is_live(attempt))
+        is_fenced = current.exit.reason == stop_reasons.LEASE
+        return msgspec.structs.replace(allocation, state=state, is_backing_off=_is_live(attempt), is_fenced=is_fenced)
     if current.paused or current.state == events.STARTING:
         return msgspec.structs.replace(allocation, state="paused" if current.paused else "starting")
     if attempt.address:  # on the host's network, an open port could belong to any process

@@ -253,6 +253,8 @@ class LocalAllocation(Struct, frozen=True):
     shell_error: str = ""
     """Why the node could not give a shell to an experiment's member whose image has none, or ""."""
     pull: PullState | None = None
+    is_fenced: bool = False
+    """Whether it has exited because its node's lease expired."""
 
 
 class NodeReport(Struct, frozen=True):

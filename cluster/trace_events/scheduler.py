@@ -130,6 +130,8 @@ class Place(Applied, frozen=True, tag="place"):
     by: str
     """The replica that planned the placement."""
     why: str
+    chosen: str = ""
+    """Why this node was chosen. It is recorded for the first ten allocations of a job."""
     code: str = ""
     """The error code of a refusal."""
     at_submission: bool = False
@@ -159,6 +161,26 @@ class Place(Applied, frozen=True, tag="place"):
     """The replica that owns the node now."""
     owner_then: str | None = None
     """The replica that owned the node at planning time, if the shard epoch has changed."""
+
+
+class Blocked(Declaration, frozen=True, tag="blocked"):
+    """A planner found no node for a job. After a burst of ten, it traces only one job in two seconds."""
+
+    job: str
+    allocations: list[str]
+    """The first few of the pending allocations."""
+    why: str
+
+
+class Proposal(Declaration, frozen=True, tag="proposal"):
+    """A replica forwarded a client's write to the leader (`forward`), or the leader put it into its log (`append`)."""
+
+    do: str
+    id: str
+    """The request ID."""
+    to: str = ""
+    term: int = 0
+    index: int = 0
 
 
 class Status(Applied, frozen=True, tag="status"):
@@ -385,6 +407,7 @@ class Provisional(Declaration, frozen=True, tag="provisional"):
     requests: dict[str, int] = {}
     capacity: dict[str, int] = {}
     why: str = ""
+    chosen: str = ""
 
 
 class Merge(Applied, frozen=True, tag="merge"):

@@ -242,8 +242,10 @@ class Driver:
         """Report that `peer` appears to have exited: its connection closed and reconnecting is refused."""
         self._run_guarded(self._node.peer_gone, peer)
 
-    async def propose(self, data: bytes, *, timeout_s: float) -> Outcome:
+    async def propose(self, data: bytes, *, timeout_s: float, label: str = "") -> Outcome:
         """Commit and apply a command. Proposals made in the same loop iteration are batched.
+
+        With a `label`, the trace says which log entry the command became.
 
         Raises:
             NotLeader, Overloaded, LogFull, DiskFull, ProposalDropped: The command was not applied.
@@ -252,7 +254,7 @@ class Driver:
         data = self._admit(data)
         self._node.check_proposal(data)
         waiter = self._future()
-        self._node.queue_proposal(Proposal(self._register_call(waiter, timeout_s, outcome_unknown_error), data))
+        self._node.queue_proposal(Proposal(self._register_call(waiter, timeout_s, outcome_unknown_error), data, label))
         self._wake()
         outcome: Outcome = await waiter
         return outcome

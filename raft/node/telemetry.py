@@ -16,6 +16,7 @@ from raft.core.events import (
     Committed,
     Diverged,
     Installed,
+    ProposalAppended,
     Reconfigured,
     Role,
     RoleChanged,
@@ -159,6 +160,10 @@ class Tracer:
     def note(self, text: str) -> None:
         """Trace a human-readable note."""
         self._emit("note", text=text)
+
+    def proposed(self, effect: ProposalAppended) -> None:
+        """Trace which entry a labelled proposal became. The entry is not durable yet."""
+        self._emit("proposal", do="append", id=effect.label, term=effect.term, index=effect.index)
 
     def appended(self, effect: Appended) -> None:
         """Trace that entries became durable."""

@@ -30,6 +30,7 @@ from cluster.telemetry import spans
 from cluster.telemetry.log import Logger
 from cluster.telemetry.metrics import LATENCY_BUCKETS_S, Durations
 from scheduler.controllers.leader import PROPOSE_S, READY_S, RETRY_S
+from scheduler.controllers.waits import WaitTracer
 from scheduler.errors import JobError
 from scheduler.model.commands import Placement, Plan, QuarantineJob, SubmitJob
 from scheduler.model.types import ResolvedJob, job_id
@@ -436,7 +437,9 @@ class StateEngine:
         fresh: Callable[[], bool],
         wall_ms: Callable[[], int],
         awaited: Callable[[], Sequence[str]] = tuple,
+        waits: WaitTracer | None = None,
     ) -> None:
+        self._waits = waits
         self._node = node
         self._state = state
         self._planner = Planner(state)
@@ -473,6 +476,8 @@ class StateEngine:
                 is_local=self._is_responsible,
                 ownership=self._ownership(),
             )
+            if plan.blocked and self._waits is not None:
+                self._waits.note(plan.blocked, self._absent)
         except JobError:
             self._planner = Planner(self._state)  # the old one still holds the allocations of the abandoned plan
             raise
@@ -543,6 +548,7 @@ class SchedulingService:
         now_s: Callable[[], float],
         wall_ms: Callable[[], int],
         log: Logger,
+        waits: WaitTracer | None = None,
     ) -> None:
         self._node = node
         self._submissions: list[_PlannedSubmission] = []
@@ -567,6 +573,7 @@ class SchedulingService:
             ownership=lambda: self._live,
             fresh=lambda: self._fresh,
             wall_ms=wall_ms,
+            waits=waits,
         )
         self.backlog = self._engine.backlog
         self._worker = Worker(

@@ -2,24 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Final
-
-from scheduler.model.choices import RECORDED_PER_JOB, Choice, Rule
+from scheduler.model.choices import RECORDED_PER_JOB, Choice, describe
 from scheduler.model.responses.explain import ComparedNode, PlacementReason
 from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import NONE
 from scheduler.state.tables.jobs import JobRecord
-
-_REASONS: Final[dict[Rule, str]] = {
-    "system": "a system job runs on every eligible node",
-    "volume": "a local volume binds it to this node",
-    "held": "it returned to the node that was held for its restart",
-    "nominated": "other allocations were preempted or moved to make room for its job",
-    "repacked": "the plan was rearranged so that more allocations fit",
-    "fallback": "the planner's first choice was no longer available when the plan was committed",
-    "migrated": "it was migrated to this node",
-    "adopted": "it was placed there without a quorum, and kept in the merge",
-}
 
 
 def placement_reasons(store: StateStore, job: JobRecord) -> list[PlacementReason]:
@@ -40,7 +27,7 @@ def placement_reasons(store: StateStore, job: JobRecord) -> list[PlacementReason
                 placed_ms=attempts.placed_ms[row],
                 decided_by=choice.decided_by if choice else "",
                 rule=choice.rule if choice else None,
-                why=_describe(choice) if choice else "the reason was not recorded",
+                why=describe(choice) if choice else "the reason was not recorded",
                 compared=_compared(choice) if choice else [],
             )
         )
@@ -58,26 +45,3 @@ def _compared(choice: Choice) -> list[ComparedNode]:
         )
         for candidate in choice.candidates
     ]
-
-
-def _describe(choice: Choice) -> str:
-    if choice.rule in _REASONS:
-        return _REASONS[choice.rule]
-    for_gang = " within its gang's placement" if choice.rule == "gang" else ""
-    if not choice.candidates:
-        # A restart in place, an avoided node or the shard bonus may have outweighed the profile's score.
-        return f"the planner's first choice{for_gang}; the scores were not recorded"
-    if len(choice.candidates) == 1:
-        return f"the only node that could take it{for_gang}"
-    chosen, other = choice.candidates
-    among = f"{choice.fitting:,} nodes that fit{for_gang}"
-    if chosen.penalty < 0:
-        return "it was restarted on the same node"
-    if chosen.penalty < other.penalty and chosen.score_permille <= other.score_permille:
-        return f"ranked first of {among}, as {other.node} was avoided because of failures or held capacity"
-    if chosen.has_shard_bonus and not other.has_shard_bonus and chosen.score_permille <= other.score_permille:
-        # This need not be the shard of `decided_by`: a plan at submission prefers that of the job's owner.
-        bonus = "the bonus for the shard that was preferred for this job"
-        return f"ranked first of {among}, with {bonus}, which {other.node} did not get"
-    tie = f", level with {other.node}" if chosen.score_permille == other.score_permille else ""
-    return f"ranked first of {among} by profile {choice.profile}{tie}"

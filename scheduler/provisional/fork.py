@@ -188,7 +188,8 @@ class Fork:
             if kind == "place" and fields["do"] == "bind":
                 # A job that the fork created is in the ledger already, so any other existed at the base.
                 self.ledger.changed.setdefault(fields["job"], True)
-                events.append(self.event("place", **{key: fields[key] for key in _PLACEMENT_FIELDS}))
+                kept = {key: fields[key] for key in (*_PLACEMENT_FIELDS, "chosen") if key in fields}
+                events.append(self.event("place", **kept))
             elif kind == "place" and fields["do"] == "release" and self.is_available(fields["job"]):
                 events.append(self.event("release", **{key: fields[key] for key in _PLACEMENT_FIELDS}))
             elif kind == "keep":

@@ -24,6 +24,7 @@ from raft.errors import NotLeader, Overloaded
 from scheduler.errors import CommandRejected
 from scheduler.model import commands
 from scheduler.model.commands import Command, encode
+from scheduler.model.types import ShortText
 
 QUEUED_MAX = 16_384
 ROUNDS_MAX = 32
@@ -258,12 +259,13 @@ class ProposeRequest(Struct, frozen=True, gc=False, array_like=True):
     """A request to commit and apply `data` within `timeout_ms`.
 
     `term` is the leader's term as the sender knows it. A request from another term is stale: its sender has retried
-    since, and may have sent later requests.
+    since, and may have sent later requests. `request_id` is the client's, if any, and serves only the trace.
     """
 
     data: bytes
     timeout_ms: int
     term: int
+    request_id: ShortText = ""
 
 
 class Failure(Struct, frozen=True, gc=False, array_like=True):
@@ -381,7 +383,7 @@ class Consensus(Protocol):
         """The leader, as far as this replica knows."""
         ...
 
-    async def propose(self, data: bytes, *, timeout_s: float) -> Committed:
+    async def propose(self, data: bytes, *, timeout_s: float, label: str = "") -> Committed:
         """Commit and apply `data`. Leader only."""
         ...
 
@@ -433,6 +435,7 @@ class Proposals:
         encode_result, decode_result: The codec for apply results.
         slack_s: Returns the time to add to every timeout for network latency.
         commit_wait: On the leader, delays a result that has a ``timestamp_us``, given that timestamp.
+        on_forward: Called with a client's request ID and the leader, when the request is sent there.
     """
 
     def __init__(
@@ -447,8 +450,10 @@ class Proposals:
         waiting_max: int = WAITING_MAX,
         slack_s: Callable[[], float] = lambda: 0.0,
         commit_wait: Callable[[int], Awaitable[None]] | None = None,
+        on_forward: Callable[[str, str], object] = lambda request_id, leader: None,
     ) -> None:
         self._commit_wait = commit_wait
+        self._on_forward = on_forward
         self._slack_s = slack_s
         self._node = node
         self._consensus = consensus
@@ -500,15 +505,18 @@ class Proposals:
             SkerryError: The leader rejected it (overloaded, log-full, disk-full). It had no effect.
         """
         data, in_doubt = encode(command), False
+        request_id: str = getattr(command, "request_id", "")
 
         async def attempt(leader: str, left_s: float) -> Applied:
             nonlocal in_doubt
             was_in_doubt, in_doubt = in_doubt, True  # until this attempt is known to have had no effect
             try:
                 if leader == self._node:
-                    done = await self._commit(data, left_s)
+                    done = await self._commit(data, left_s, request_id)
                     return Applied(done.index, done.term, done.result, in_doubt=was_in_doubt)
-                body = encode_request(ProposeRequest(data, int(left_s * 1000), self._term()))
+                if request_id:
+                    self._on_forward(request_id, leader)
+                body = encode_request(ProposeRequest(data, int(left_s * 1000), self._term(), request_id))
                 response = await self.call_leader(leader, PROPOSE, body, left_s)
                 result = self._decode_result(response.result)
                 return Applied(response.index, response.term, result, in_doubt=was_in_doubt)
@@ -539,12 +547,12 @@ class Proposals:
         request = decode_rpc(_propose_decoder.decode, body)
         self.check_term(request.term)
         with self._count_pending():
-            applied = await self._commit(request.data, timeout_seconds(request.timeout_ms))
+            applied = await self._commit(request.data, timeout_seconds(request.timeout_ms), request.request_id)
         return LeaderResponse(applied.index, applied.term, self._encode_result(applied.result), None)
 
-    async def _commit(self, data: bytes, timeout_s: float) -> Committed:
+    async def _commit(self, data: bytes, timeout_s: float, request_id: str) -> Committed:
         """Commit as the leader. Commit wait happens here, because another replica's clock could double it."""
-        done = await self._consensus.propose(data, timeout_s=timeout_s)
+        done = await self._consensus.propose(data, timeout_s=timeout_s, label=request_id)
         if self._commit_wait is not None and (timestamp_us := getattr(done.result, "timestamp_us", 0)):
             await self._commit_wait(timestamp_us)
         return done

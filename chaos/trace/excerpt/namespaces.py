@@ -102,6 +102,9 @@ class _Remover:
         self._run = run
         self._others = {name for event in events for name in _named_namespaces(event)} - {"", EVERY_NAMESPACE, *own}
         self._harness = {event.inc for event in events if event.raw.get("run") == run}
+        self._requests = {
+            event.text("id") for event in events if event.k == "op" and _namespace_of(event) not in self._others
+        }
         self._sessions = {
             event.text("session")
             for event in events
@@ -142,6 +145,8 @@ class _Remover:
             return not lock.startswith(f"{self._run}-")
         if event.k == "session":
             return event.text("session") not in self._sessions
+        if event.k == "proposal":
+            return event.text("id") not in self._requests
         if event.k == "note" and self._names_other(event.text("text")):
             return True
         return _namespace_of(event) in self._others or str(event.raw.get("run")) in self._others

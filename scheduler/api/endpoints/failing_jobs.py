@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection, Iterator
 from contextlib import suppress
-from itertools import islice
+from itertools import chain, islice
 from typing import Final
 
 from prometheus_client.core import Metric
@@ -57,7 +57,14 @@ async def survey_jobs(state: ClusterState, now_ms: int, namespaces: Collection[s
         stalled=stalled[:LISTED_MAX],
         stalled_total=len(stalled),
         rollouts_unchecked=max(0, len(rolling) - ROLLOUTS_CHECKED_MAX),
+        waiting=tuple(islice(_waiting(store, namespaces), LISTED_MAX)),
     )
+
+
+def _waiting(store: StateStore, namespaces: Collection[str]) -> Iterator[str]:
+    for job in filter(None, map(store.jobs.get, islice(store.jobs.pending, CHUNK_KEYS))):
+        if not namespaces or job.namespace in namespaces:
+            yield from map(job.allocation, chain(job.pending.ready(), job.pending.in_backoff()))
 
 
 async def _in_namespaces(store: StateStore, numbers: list[int], namespaces: Collection[str]) -> list[int]:

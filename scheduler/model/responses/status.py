@@ -91,6 +91,7 @@ class FailingJobs(Struct, frozen=True, kw_only=True):
 
     Attributes:
         rollouts_unchecked: How many rollouts are in progress beyond the oldest 500, which are checked for a stall.
+        waiting: The first 100 allocations that wait for a node.
     """
 
     unready: tuple[UnreadyJob, ...]
@@ -98,6 +99,7 @@ class FailingJobs(Struct, frozen=True, kw_only=True):
     stalled: tuple[StalledRollout, ...]
     stalled_total: int
     rollouts_unchecked: int
+    waiting: tuple[str, ...] = ()
 
 
 class FailingJobsResponse(Response, frozen=True, kw_only=True):

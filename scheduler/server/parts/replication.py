@@ -125,6 +125,7 @@ class ReplicationLayer:
             decode_result=decode_result,
             commit_wait=context.commit_clock.wait_past,
             slack_s=self.slack_s,
+            on_forward=lambda id, leader: context.tracer.emit("proposal", do="forward", id=id, to=leader),
         )
         self.replicas.add_handler(PROPOSE, self.proposals.serve)
         self.read_probe = ReadProbe(self._leader_round_trip_s, self.proposals.barrier)

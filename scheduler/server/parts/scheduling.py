@@ -14,6 +14,7 @@ from scheduler.controllers.migration import MigrationController
 from scheduler.controllers.periodic import PeriodicController
 from scheduler.controllers.reservation import ReservationController
 from scheduler.controllers.shards import ShardController
+from scheduler.controllers.waits import WaitTracer
 from scheduler.controllers.worker import SchedulingService
 from scheduler.leases.renewals import Grant, Renewal
 from scheduler.replication.presence import PRESENCE_RPC, RELAY_RPC, NodePresence
@@ -65,6 +66,7 @@ class Scheduling:
             now_s=context.now_s,
             wall_ms=context.wall_ms,
             log=context.log,
+            waits=WaitTracer(context.state, context.tracer, context.wall_ms),
         )
         self.shard_controller = ShardController(
             node=context.node,

@@ -34,7 +34,7 @@ class Direct:
         self.proposed = 0
         self.cgroup_to_empty = asyncio.Event()
 
-    async def propose(self, data: bytes, *, timeout_s: float) -> Outcome:
+    async def propose(self, data: bytes, *, timeout_s: float, label: str = "") -> Outcome:
         self.proposed += 1
         if self.rejections:
             self.rejections -= 1

@@ -36,7 +36,7 @@ class Bench:
     def now_s(self) -> float:
         return asyncio.get_running_loop().time()
 
-    async def propose(self, data: bytes, *, timeout_s: float) -> Applied:
+    async def propose(self, data: bytes, *, timeout_s: float, label: str = "") -> Applied:
         if self.refuse:
             raise NotLeader("not any more")
         command = commands.decode(data)

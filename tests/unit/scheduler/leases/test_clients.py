@@ -47,7 +47,7 @@ class Leader:
 
     info = error = warning
 
-    async def propose(self, data: bytes, *, timeout_s: float) -> Committed:
+    async def propose(self, data: bytes, *, timeout_s: float, label: str = "") -> Committed:
         command = commands.decode(data)
         assert isinstance(command, commands.EndSessions)
         self.ended.append((asyncio.get_running_loop().time(), command.sessions))

@@ -96,7 +96,7 @@ class Bench:
         await self.rounds.wait()
         return self.world.state.index
 
-    async def propose(self, data: bytes, *, timeout_s: float) -> Committed:
+    async def propose(self, data: bytes, *, timeout_s: float, label: str = "") -> Committed:
         self.proposed.append(commands.decode(data))
         await self._news()
         if self.fails:

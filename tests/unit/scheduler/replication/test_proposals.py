@@ -34,7 +34,7 @@ class Replica:
     def leader(self) -> str | None:
         return self.known_leader
 
-    async def propose(self, data: bytes, *, timeout_s: float) -> Applied:
+    async def propose(self, data: bytes, *, timeout_s: float, label: str = "") -> Applied:
         self.proposed.append(data)
         return await self._next()
 
