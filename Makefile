@@ -21,7 +21,7 @@ PYTEST := $(BIN)/python -m pytest --quiet --numprocesses $(WORKERS) $(addprefix 
 # Many containers set this. Each pytest worker would then compile every test module again, in every run.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: install install-dev demo quick test test-system test-ml test-criu lint bench soak catalogue spec docs reference clean system-packages image
+.PHONY: install install-dev demo quick test test-system test-ml test-criu lint bench soak catalogue spec docs reference picture clean system-packages image
 .DELETE_ON_ERROR:
 
 install: $(INSTALLED)
@@ -110,6 +110,10 @@ spec: $(if $(TLA2TOOLS),$(STAMP),$(VENV)/.spec-installed)
 # Regenerates docs/reference from the code. A unit test fails if the committed pages are stale.
 reference: $(STAMP)
 	@$(BIN)/python tools/generate_reference.py
+
+# Records the README's moving picture from a run with real processes. It needs Chromium.
+picture: $(STAMP)
+	@$(BIN)/python -m tools.record_playback
 
 bench: $(STAMP)
 	@mkdir -p out/bench

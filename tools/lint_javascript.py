@@ -1,7 +1,7 @@
 """Check the format, the lint rules and the types of the JavaScript, with Deno. ``deno.jsonc`` has the settings.
 
-The type of the dashboard's state is first generated from its struct. A field that is renamed in Python but not in
-JavaScript therefore fails the check.
+The types of the dashboard's state and of the picture are first generated from their structs. A field that is renamed
+in Python but not in JavaScript therefore fails the check.
 """
 
 from __future__ import annotations
@@ -19,17 +19,18 @@ from pathlib import Path
 import deno
 import msgspec
 
+from chaos.report.picture.state import Picture
 from skerry.dashboard.server import DashboardState
 
 ROOT = Path(__file__).parents[1]
 DECLARATIONS = ROOT / "out/javascript/api.d.ts"
-TYPED_FOLDERS = ("chaos/report/pages/assets", "skerry/dashboard/assets")
+TYPED_FOLDERS = ("chaos/report/picture", "chaos/report/pages/assets", "skerry/dashboard/assets")
 PRIMITIVES = {bool: "boolean", int: "number", float: "number", str: "string", types.NoneType: "null"}
 
 
-def declarations(root: type[msgspec.Struct]) -> str:
-    """Return the TypeScript namespace `Api`, with an interface for the JSON of `root` and of every struct in it."""
-    structs = [root]
+def declarations(*roots: type[msgspec.Struct]) -> str:
+    """Return the TypeScript namespace `Api`, with an interface for the JSON of `roots` and of each struct in them."""
+    structs = list(roots)
     lines = ["declare namespace Api {"]
     for struct in structs:  # `_typescript` appends the structs that it finds
         lines.append(f"  interface {struct.__name__} {{")
@@ -66,7 +67,7 @@ def _typescript(annotation: object, structs: list[type[msgspec.Struct]]) -> str:
 def main() -> int:
     """Run the checks, and return the exit code of the first that fails."""
     DECLARATIONS.parent.mkdir(parents=True, exist_ok=True)
-    DECLARATIONS.write_text(declarations(DashboardState))
+    DECLARATIONS.write_text(declarations(DashboardState, Picture))
     environment = os.environ | {"DENO_NO_UPDATE_CHECK": "1", "DENO_DIR": str(DECLARATIONS.parent / "cache")}
     for arguments in (["fmt", "--check"], ["lint"], ["check", "--quiet", *TYPED_FOLDERS]):
         ran = subprocess.run([deno.find_deno_bin(), *arguments], cwd=ROOT, env=environment)

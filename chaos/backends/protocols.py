@@ -13,7 +13,15 @@ from msgspec import Struct, ValidationError
 
 from agents.capture.protocol import CaptureBatch, CaptureRequest
 from agents.faults.assertions.records import AssertionReport
-from agents.faults.protocol import CrashReport, DiskProof, Experiment, ExperimentReport, PrefetchReport, ProcessFault
+from agents.faults.protocol import (
+    CrashReport,
+    DiskProof,
+    Experiment,
+    ExperimentReport,
+    LocalAllocation,
+    PrefetchReport,
+    ProcessFault,
+)
 from agents.faults.syncs.protocol import HeldSync
 from chaos.backends.link_matrix import LinkMatrix
 from chaos.backends.simulator import Simulator
@@ -343,6 +351,10 @@ class Workloads(Protocol):
 
     async def allocations(self) -> list[Allocation]:
         """Return the allocations, sorted by ID. For an agent that does not respond, its last response is used."""
+        ...
+
+    async def by_node(self) -> Mapping[str, Sequence[LocalAllocation] | None]:
+        """Return what each agent lists, including second copies, or None for an agent that does not respond."""
         ...
 
     def unreached(self, nodes: Sequence[str]) -> list[str]:

@@ -93,6 +93,11 @@ class _Agent:
         self.session = aiohttp.ClientSession(url, connector=connector, headers=headers)
         stack.push_async_callback(self._close)
 
+    @property
+    def is_current(self) -> bool:
+        """Whether the last `refresh` got a response."""
+        return self._listing is not None and self._listing.done() and not self.has_listing_failed
+
     async def refresh(self) -> None:
         """Update `report` if the agent responds soon. Only one request is open, so a paused agent delays one call."""
         if self._listing is None or self._listing.done():
@@ -241,6 +246,11 @@ class AgentWorkloads:
         """See `Workloads.allocations`. Raises AgentRefused if the token is wrong."""
         await asyncio.gather(*(agent.refresh() for agent in self._agents.values()))
         return sorted(self._known().values(), key=lambda allocation: allocation.id)
+
+    async def by_node(self) -> dict[str, Sequence[wire.LocalAllocation] | None]:
+        """See `Workloads.by_node`."""
+        await asyncio.gather(*(agent.refresh() for agent in self._agents.values()))
+        return {node: agent.report.allocations if agent.is_current else None for node, agent in self._agents.items()}
 
     def unreached(self, nodes: Sequence[str]) -> list[str]:
         """See `Workloads.unreached`."""

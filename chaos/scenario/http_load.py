@@ -13,6 +13,7 @@ from chaos.cluster_status import StatusReader, until
 from chaos.faults.steps import ScheduledFault
 from chaos.scenario.schema import CRASH_LEAD_S, HttpLoad, parse_seconds
 from chaos.system.waiting import is_set_within
+from chaos.trace.load_jobs import load_job_name
 from chaos.trace.members import job_of
 from chaos.verdict.claims import Claim, Status
 from scheduler.model.responses.services import ServiceResponse
@@ -43,7 +44,7 @@ class HttpLoadGenerator:
         self._trace = trace
         self._run = run
         self._timeout_s = parse_seconds(load.timeout, "load.http.timeout")
-        self._spec = load.job_spec() | {"name": f"{run}-http"}
+        self._spec = load.job_spec() | {"name": load_job_name(run, "-http")}
         self._host = f"{run}.chaos.test"
         self._route = load.route_spec(self._spec["name"], self._spec.get("namespace", "default"), self._host)
         self.job = self._route.id

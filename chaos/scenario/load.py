@@ -24,6 +24,7 @@ from chaos.history.recorder import Recorder
 from chaos.scenario.clients import LockClient
 from chaos.scenario.schema import Load, parse_seconds
 from chaos.system.waiting import is_set_within
+from chaos.trace.load_jobs import load_job_name
 from chaos.trace.members import member_name
 from cluster.serialization.encoding import without_defaults
 from cluster.trace_codes import NoteCode
@@ -347,7 +348,7 @@ class LoadGenerator:
 
 
 def _jobs(load: Load, run: str) -> dict[str, dict[str, Any]]:
-    """Return the load's jobs by ID. Their names start with the run's ID, so they never replace a user's job."""
+    """Return the load's jobs by ID. Their names have a part of the run's ID, so they never replace a user's job."""
     templates: list[dict[str, Any]] = [without_defaults(spec) for spec in load.read_files()]
     generated = {
         "kind": load.kind,
@@ -364,5 +365,6 @@ def _jobs(load: Load, run: str) -> dict[str, dict[str, Any]]:
 
 def _named(template: dict[str, Any], run: str, number: int) -> tuple[str, dict[str, Any]]:
     """Return the ID and the specification that a job file has as one of the load's jobs."""
-    name = f"{run}-{number}-{template.get('name', '')}"[:NAME_LENGTH_MAX].rstrip("-")
+    stem = f"{number}-{template.get('name', '')}"[: NAME_LENGTH_MAX - len(load_job_name(run, ""))].rstrip("-")
+    name = load_job_name(run, stem)
     return f"{template.get('namespace', 'default')}/{name}", template | {"name": name}

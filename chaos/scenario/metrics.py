@@ -27,6 +27,7 @@ from chaos.trace.attempts import (
 from chaos.trace.events import Event, Trace
 from chaos.trace.faults import ROUNDING_S, fault_intervals
 from chaos.trace.http_requests import http_requests
+from chaos.trace.load_jobs import belongs_to_run
 from chaos.trace.members import member_restarts
 from chaos.trace.outages import outages_of
 from chaos.trace.provisional import dropped_requests, is_provisional_ack, merge_decisions
@@ -64,10 +65,6 @@ def _start_ms(trace: Trace, run: str) -> int | None:
     """The time of the first fault or, without faults, the start of the load."""
     faults = _faults(trace, run)
     return faults[0].ms if faults else _note_ms(trace, run, NoteCode.LOAD_STARTED)
-
-
-def _belongs_to_run(allocation: str, run: str) -> bool:
-    return allocation.partition("/")[2].startswith(f"{run}-")
 
 
 def metrics(trace: Trace, run: str, history: Verdict | None = None) -> dict[str, int | None]:
@@ -109,7 +106,7 @@ def metrics(trace: Trace, run: str, history: Verdict | None = None) -> dict[str,
 
 def _merge_metrics(trace: Trace, run: str, provisional: Sequence[Event]) -> dict[str, int | None]:
     """Count the provisional acknowledgements, and the merges' decisions about the load's jobs."""
-    decisions = [event.text("do") for event in trace.derive(merge_decisions) if _belongs_to_run(event.text("job"), run)]
+    decisions = [event.text("do") for event in trace.derive(merge_decisions) if belongs_to_run(event.text("job"), run)]
     counts = {
         "acked_provisional": len(provisional),
         "merge_conflicts": decisions.count("conflict") + decisions.count("rejected"),
@@ -205,7 +202,7 @@ def recovery(trace: Trace, run: str) -> Recovery | None:
         for replicas in sides(trace, run).values()
         for replica in replicas
     }
-    return measure_recovery(trace, healed_ms, (start_ms, end_ms), by_replica, lambda name: _belongs_to_run(name, run))
+    return measure_recovery(trace, healed_ms, (start_ms, end_ms), by_replica, lambda name: belongs_to_run(name, run))
 
 
 def _writable_ms(trace: Trace, attempts: Sequence[Write], healed_ms: int) -> int | None:
@@ -260,10 +257,10 @@ def _elect_ms(trace: Trace, start_ms: int | None) -> int | None:
 
 def double_run_ms(trace: Trace, run: str) -> int | None:
     """Total time in which an allocation of the load ran twice, even if its job allows that. None if none ran."""
-    if not any(_belongs_to_run(allocation, run) for allocation in attempts(trace)):
+    if not any(belongs_to_run(allocation, run) for allocation in attempts(trace)):
         return None
     return sum(
-        overlap_ms(older, newer) for older, newer in overlap_candidates(trace) if _belongs_to_run(older.allocation, run)
+        overlap_ms(older, newer) for older, newer in overlap_candidates(trace) if belongs_to_run(older.allocation, run)
     )
 
 
@@ -281,7 +278,7 @@ def _relocations(trace: Trace, run: str) -> list[tuple[Attempt, Attempt]]:
     return [
         (older, newer)
         for older, newer in trace.derive(relocations)
-        if _belongs_to_run(older.allocation, run) and start is not None and newer.start_ms >= start
+        if belongs_to_run(older.allocation, run) and start is not None and newer.start_ms >= start
     ]
 
 
@@ -294,7 +291,7 @@ def _during_fault(trace: Trace, run: str, spans: list[tuple[Event, Event]]) -> i
 
 def _placed_during_fault(trace: Trace, run: str) -> int:
     """Count the load's allocations that were both placed and started during a fault."""
-    own = [(bind, start) for bind, start in placed_attempts(trace) if _belongs_to_run(bind.text("allocation"), run)]
+    own = [(bind, start) for bind, start in placed_attempts(trace) if belongs_to_run(bind.text("allocation"), run)]
     return _during_fault(trace, run, [(bind, start) for bind, start in own if start is not None])
 
 

@@ -297,6 +297,27 @@ def shape_of(nodes: Sequence[str], cuts: Collection[Pair]) -> Shape:
     return Shape("partial", groups)
 
 
+def sides_of(voters: Sequence[str], agents: Sequence[str], cuts: Collection[Pair]) -> list[list[str]]:
+    """Return the sides of a partition, smallest first, or [] if the network has another shape.
+
+    An agent belongs to the only side that it reaches. Agents that reach no replica form one more side.
+    """
+    shape = shape_of(voters, cuts)
+    if shape.kind not in ("connected", "partition") or not cuts:
+        return []
+    sides: list[list[str]] = [*map(list, shape.groups), []]
+    for agent in agents:
+        reached = [
+            number
+            for number, group in enumerate(shape.groups)
+            if any((agent, name) not in cuts and (name, agent) not in cuts for name in group)
+        ]
+        if len(reached) <= 1:
+            sides[reached[0] if reached else -1].append(agent)
+    sides = sorted(filter(None, sides), key=len)
+    return sides if len(sides) > 1 else []
+
+
 def _ring_order(first: str, neighbours: dict[str, list[str]]) -> Group:
     """Return the nodes of a ring in the order of a walk around it."""
     order = [first]

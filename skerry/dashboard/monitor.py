@@ -31,18 +31,20 @@ from chaos.backends.protocols import (
 from chaos.cluster_status import StatusReader
 from chaos.errors import ResponseInvalid
 from chaos.faults.selectors import Roles
+from chaos.report.picture.state import Copy, ImpairedLink
 from chaos.trace.members import job_of
+from chaos.trace.reachability import sides_of
 from cluster.errors import OutcomeUnknown, SkerryError
 from cluster.faults.effects import LinkEffect
 from cluster.sharding import SPACE, position, ring_of
 from scheduler.model.responses.nodes import NodeSummary
 from scheduler.model.responses.status import ReplicaSummary, StatusResponse
 from scheduler.replication.health import UNREACHABLE
+from skerry.dashboard.copies import read_copies
 from skerry.dashboard.observed import RecentFaults
 from skerry.dashboard.views import (
     AllocationView,
     ClusterView,
-    ImpairedLink,
     NetworkView,
     NodeView,
     ObservedView,
@@ -130,6 +132,8 @@ class Monitor(StatusReader):
         self._fault_polls = _Poll(self._poll_links, FAULTS_FRESH_S), _Poll(self._poll_processes, FAULTS_FRESH_S)
         self._trace_poll = _Poll(self._poll_trace, FRESH_S)
         self._workloads_poll = _Poll(self._poll_workloads, FRESH_S)
+        self._copies_poll = _Poll(self._poll_copies, FRESH_S)
+        self._copies: list[Copy] | None = None
         self._refreshed_s = -math.inf
 
     async def _refresh(self, wait_s: float) -> None:
@@ -204,6 +208,11 @@ class Monitor(StatusReader):
             with contextlib.suppress(SkerryError, OSError):  # a job's page shows the error
                 self._workload_faults = len(await self._backend.workloads.active())
 
+    async def _poll_copies(self) -> None:
+        views = self._current_views()
+        best = views[_best_informed(views)] if views else None
+        self._copies = None if best is None else await read_copies(self._backend, best)
+
     def invalidate(self) -> None:
         """Make the next snapshot poll again, because a fault was injected or healed."""
         for poll in (*self._fault_polls, self._workloads_poll):
@@ -213,7 +222,7 @@ class Monitor(StatusReader):
 
     async def close(self) -> None:
         """Cancel the polls in flight."""
-        polls = (*self._fault_polls, self._workloads_poll, self._trace_poll, *self._polls.values())
+        polls = (*self._fault_polls, self._workloads_poll, self._trace_poll, self._copies_poll, *self._polls.values())
         tasks = [poll.cancel() for poll in polls]
         await asyncio.gather(*filter(None, tasks), return_exceptions=True)
 
@@ -243,6 +252,7 @@ class Monitor(StatusReader):
         is_watched = _now_s() - self._refreshed_s < CURRENT_S
         wait_s = SNAPSHOT_WAIT_S if is_watched else WAIT_S
         await asyncio.gather(self._refresh(wait_s), self._workloads_poll.run(0), self._trace_poll.run(0))
+        await self._copies_poll.run(0 if is_watched else SNAPSHOT_WAIT_S)
         views = self._current_views()
         source = _best_informed(views) if views else min(self._views, key=self._age_s, default="")
         best = self._views.get(source)
@@ -251,11 +261,19 @@ class Monitor(StatusReader):
         provisional = {
             node.id: id for id, view in views.items() for node in view.nodes if node.provisional_session == id
         }
+        replicas = [self._replica(id, responding=id in views) for id in self._polls]
+        nodes = [self._node(node, sessions, provisional) for node in (best.nodes if best else ())]
+        cuts = {(link.source, link.target) for link in self._links if link.cut or link.reset}
+        reports = (replica.report for replica in replicas if replica.responding and replica.report)
         return ClusterView(
             status=replace(best, nodes=[]) if best else None,
             stale_s=self._age_s(source) if best and not views else None,
-            replicas=[self._replica(id, responding=id in views) for id in self._polls],
-            nodes=[self._node(node, sessions, provisional) for node in (best.nodes if best else ())],
+            replicas=replicas,
+            nodes=nodes,
+            copies=self._copies,
+            waiting=list(best.jobs.waiting) if best and best.jobs else [],
+            sides=sides_of(list(self._polls), [node.id for node in nodes], cuts),
+            routes=[[report.id, *route.via, route.to] for report in reports for route in report.routes if route.via],
             links=self._links,
             machine_faults=self._machine_faults,
             workload_faults=self._workload_faults,
@@ -276,6 +294,7 @@ class Monitor(StatusReader):
             responding=responding,
             age_s=self._age_s(id),
             role=report.role if report else "removed",
+            term=report.term if report else None,
             report=report,
             lag=self._highest_commit[id] - report.commit_index if report and responding else None,
             reaches=[row.id for row in view.replicas if row.id != id and row.role != UNREACHABLE],

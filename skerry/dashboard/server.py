@@ -99,6 +99,8 @@ _HEADERS = {
     "Referrer-Policy": "no-referrer",
     "X-Content-Type-Options": "nosniff",
 }
+_PICTURE = "/chaos/report/picture"
+"""The pages import the picture by its relative path in the source tree, which a browser resolves to this."""
 _CONTENT_TYPES = {".html": "text/html", ".js": "text/javascript", ".css": "text/css", ".svg": "image/svg+xml"}
 _STATUSES = {
     SelectorUnresolved.code: 400,
@@ -199,8 +201,12 @@ class _Pages:
     def __init__(self, api_token: str, hosts: Collection[str]) -> None:
         self._token = login_token(api_token)
         self._hosts = {*LOOPBACK_NAMES, *hosts}
-        self._assets = {
-            file.name: file.read_bytes() for file in (resources.files("skerry.dashboard") / "assets").iterdir()
+        own, shared = resources.files("skerry.dashboard") / "assets", resources.files("chaos.report.picture")
+        self._assets = {"/": (own / "index.html").read_bytes()} | {
+            f"{folder}/{file.name}": file.read_bytes()
+            for folder, files in (("/assets", own), (_PICTURE, shared))
+            for file in files.iterdir()
+            if Path(file.name).suffix in _CONTENT_TYPES
         }
         self._public: list[Handler] = [self._asset]
         """The handlers that need no token."""
@@ -210,6 +216,7 @@ class _Pages:
         app = web.Application(middlewares=[self._guard], client_max_size=BODY_BYTES_MAX)
         app.router.add_get("/", self._asset)
         app.router.add_get("/assets/{name}", self._asset)
+        app.router.add_get(f"{_PICTURE}/{{name}}", self._asset)
         app.on_response_prepare.append(_add_headers)
         return app
 
@@ -242,10 +249,10 @@ class _Pages:
         return True
 
     async def _asset(self, request: web.Request) -> web.Response:
-        name = request.match_info.get("name", "index.html")
-        if name not in self._assets:
+        if request.path not in self._assets:
             raise DashboardNotFound("there is no such file")
-        return web.Response(body=self._assets[name], content_type=_CONTENT_TYPES[Path(name).suffix], charset="utf-8")
+        content_type = _CONTENT_TYPES[Path(request.path).suffix or ".html"]
+        return web.Response(body=self._assets[request.path], content_type=content_type, charset="utf-8")
 
 
 class _Waiting(_Pages):

@@ -2,63 +2,34 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Literal
 
-from msgspec import Struct, field
+from msgspec import Struct
 
-from chaos.backends.protocols import AllocationState, MachineFault, ProcessState
-from cluster.faults.effects import LinkEffect
+from chaos.backends.protocols import AllocationState
+from chaos.report.picture.state import ImpairedLink, Member, Node, Picture
 from scheduler.model.responses.status import ReplicaSummary, StatusResponse
 
 
-class ImpairedLink(LinkEffect, frozen=True, kw_only=True, omit_defaults=False):
-    """The combined effect on a directed link. Only a link between allocations has the IDs of its `faults`."""
+class ReplicaView(Member, frozen=True, kw_only=True):
+    """What a replica last said about itself and the cluster. Its role is ``removed`` if it no longer lists itself."""
 
-    source: str = field(name="from")
-    target: str = field(name="to")
-    faults: tuple[str, ...] = ()
-
-
-class ReplicaView(Struct, frozen=True, kw_only=True):
-    """What a replica last said about itself and the cluster, `age_s` ago.
-
-    Attributes:
-        process: None if no supervisor controls it.
-        role: That of its `report`, ``removed`` if it no longer lists itself, or None if it has never responded.
-        lag: How far its commit index is behind the highest one at that time, if it is `responding`.
-    """
-
-    id: str
-    process: ProcessState | None
-    responding: bool = False
-    age_s: float | None = None
-    role: str | None = None
     report: ReplicaSummary | None = None
-    lag: int | None = None
-    reaches: list[str] = []
+    reaches: Sequence[str] = ()
     summary: str = ""
 
 
-class NodeView(Struct, frozen=True, kw_only=True):
+class NodeView(Node, frozen=True, kw_only=True):
     """The part of a `NodeSummary` that is drawn. The whole is too large to send several times a second.
 
     Attributes:
-        provisional: Whether its `session` is with a replica that has no quorum.
         position: Its place on the hash ring, from 0 to 1.
     """
 
-    id: str
-    process: ProcessState | None
-    state: str
-    connected: bool
-    failing_check: str | None
-    owner: str | None
     pool: str
-    allocations: int
     offered: dict[str, int]
     allocated: dict[str, int]
-    session: str | None
-    provisional: bool
     position: float
 
 
@@ -69,22 +40,17 @@ class ObservedView(Struct, frozen=True):
     ended_s: float
 
 
-class ClusterView(Struct, frozen=True, kw_only=True):
+class ClusterView(Picture, frozen=True, kw_only=True):
     """The cluster as its replicas report it, and the faults in effect, from any injector.
 
     Attributes:
         status: The best informed replica's status, without its nodes.
-        stale_s: If no replica responds, the age of `status` and `nodes`.
-        machine_faults: The faults on clocks and disks, by replica or node.
         chaos_error: Why the faults are unknown, or "".
     """
 
     status: StatusResponse | None
-    stale_s: float | None
-    replicas: list[ReplicaView]
-    nodes: list[NodeView]
-    links: list[ImpairedLink]
-    machine_faults: dict[str, list[MachineFault]]
+    replicas: Sequence[ReplicaView]
+    nodes: Sequence[NodeView]
     workload_faults: int
     observed: list[ObservedView]
     chaos_error: str

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from yarl import URL
 
 from chaos.backends.protocols import ApiResponse
+from chaos.trace.load_jobs import is_load_job
 from scheduler.model.responses.applications import ApplicationResponse
 from scheduler.model.responses.base import PageResponse
 from scheduler.model.responses.jobs import JobDetail, JobList, JobSpecification, JobSummary
@@ -25,8 +26,6 @@ PAGES_MAX = 10
 
 RUN_ID = "c[0-9a-f]{7}[a-f]"
 """The pattern of a live run's ID, which is also the namespace of its system."""
-_LOAD_JOB = re.compile(rf"[^/]+/(skerry-load-[0-9a-f]{{6}}|{RUN_ID})-([0-9]+(-.+)?|http)")
-"""The generators name their jobs after the run: that of `BackgroundLoad`, or that of a scenario."""
 
 Job = TypeVar("Job", JobSummary, JobDetail)
 Read = Callable[[str], Awaitable[ApiResponse]]
@@ -82,11 +81,6 @@ class UsageSample(Struct, frozen=True):
     usage: UsageLimits
     requests: UsageLimits
     limits: UsageLimits
-
-
-def is_load_job(job: str) -> bool:
-    """Return whether a job ID is one that a load generator chooses."""
-    return _LOAD_JOB.fullmatch(job) is not None
 
 
 def with_application(job: Job) -> Job:

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from chaos.history.client_operations import ClientOperation, client_operations, numbered_operations
 from chaos.history.jepsen import Op, Verdict, pair_calls
 from chaos.history.wording import show
+from chaos.report.follow.life import Life, Step, life_of
 from chaos.report.pages.network import Band, bands
 from chaos.report.pages.timeline import OUTCOMES, Bar, Lane, Timeline, assign_rows, natural_key
 from chaos.trace.events import Event, Trace
@@ -140,6 +141,20 @@ class MemberTimeline(Timeline):
                 )
                 bars.append(bar)
         return sorted(bars, key=lambda bar: bar.start)
+
+    def lives(self) -> list[Life]:
+        """Return the life of each member: its changes of state and role, and the faults that kept it from running."""
+        steps: dict[int, list[Step]] = {}
+        events = self.trace.events
+        for bar in self.states():
+            text = f"{self.lanes[bar.lane].name} was seen {bar.what}{f' as {bar.label}' if bar.label else ''}."
+            steps.setdefault(bar.lane, []).append(Step(events[bar.first], text))
+        for band in self.bands():
+            for lane in dict.fromkeys(lane for link in band.links for lane in link) if band.first >= 0 else ():
+                steps.setdefault(lane, []).append(Step(events[band.first], f"Its links changed: {band.label}."))
+        for bar in self.absences():
+            steps.setdefault(bar.lane, []).append(Step(events[bar.first], f"The fault {bar.what} hit it."))
+        return [life_of("node", self.lanes[lane].name, own) for lane, own in steps.items()]
 
     def restarts(self) -> list[int]:
         """Return the positions of the events at which members restarted."""

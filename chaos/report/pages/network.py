@@ -18,7 +18,7 @@ from chaos.report.pages.timeline import Timeline
 from chaos.trace.faults import HEALTHY, injected_faults
 from chaos.trace.members import member_phase, target_name
 from chaos.trace.observed import observed_faults
-from chaos.trace.reachability import Phase, reachability
+from chaos.trace.reachability import Phase, reachability, sides_of
 from cluster.faults.effects import LinkEffect, Pair
 
 TRANSITION_US = 50_000
@@ -120,7 +120,10 @@ def bands(timeline: Timeline, member_lanes: Mapping[str, int] | None = None) -> 
         phase = period.members if member_lanes else period.phase
         pairs = sorted(phase.cuts or _impaired(phase))
         links = tuple((number[a], number[b]) for a, b in pairs if a in number and b in number)
-        sides = tuple(tuple(number[name] for name in side if name in number) for side in _sides(phase, agents))
+        sides = tuple(
+            tuple(number[name] for name in side if name in number)
+            for side in sides_of(phase.voters, agents, phase.cuts)
+        )
         first = timeline.at(phase.began)
         cut = bool(phase.cuts or period.members.cuts)
         is_only_members = member_lanes and not _impaired(period.phase)
@@ -151,27 +154,6 @@ def _agents(timeline: Timeline) -> list[str]:
     return [lane.name for lane in timeline.lanes if lane.kind == "agent"]
 
 
-def _sides(phase: Phase, agents: Sequence[str]) -> list[list[str]]:
-    """Return the sides of a partition, smallest first, or [] if the network has another shape.
-
-    An agent belongs to the only side that it reaches. Agents that reach no replica form one more side.
-    """
-    shape, cuts = phase.shape, phase.cuts
-    if shape.kind not in ("connected", "partition") or not cuts:
-        return []
-    sides: list[list[str]] = [*map(list, shape.groups), []]
-    for agent in agents:
-        reached = [
-            number
-            for number, group in enumerate(shape.groups)
-            if any((agent, name) not in cuts and (name, agent) not in cuts for name in group)
-        ]
-        if len(reached) <= 1:
-            sides[reached[0] if reached else -1].append(agent)
-    sides = sorted(filter(None, sides), key=len)
-    return sides if len(sides) > 1 else []
-
-
 def describe(timeline: Timeline, phase: Phase) -> str:
     """Name the state of the links, such as ``ring n1–n2–n3–n4–n1`` or ``delay 500 ms between all replicas``."""
     return _describe(phase, _agents(timeline), "between all replicas")
@@ -197,7 +179,7 @@ def _describe(phase: Phase, agents: Sequence[str], everywhere: str) -> str:
 def _describe_cuts(phase: Phase, agents: Sequence[str]) -> str:
     shape = phase.shape
     isolated = f"; {' '.join(shape.isolated)} isolated" if shape.isolated else ""
-    if sides := _sides(phase, agents):
+    if sides := sides_of(phase.voters, agents, phase.cuts):
         return "partition " + " | ".join(" ".join(side) for side in sides)
     if shape.kind == "ring":
         return "ring " + "–".join([*shape.groups[0], shape.groups[0][0]]) + isolated

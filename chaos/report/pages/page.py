@@ -11,6 +11,7 @@ import base64
 import gzip
 import hashlib
 from collections.abc import Callable
+from importlib.resources import files
 from pathlib import Path
 
 import msgspec
@@ -104,7 +105,8 @@ def render(trace: Trace, result: RunResult | None = None, *, title: str) -> str:
     if is_cut:
         trace = Trace(trace.events[:EVENTS_MAX])
     data.append(page_data(trace, story, findings, title=title, run=run, claims=claims))
-    style = read_asset("theme.css") + read_asset("page.css")
+    picture_style = (files("chaos.report.picture") / "picture.css").read_text(encoding="utf-8")
+    style = read_asset("theme.css") + picture_style + read_asset("page.css")
     modules = import_map()
     page = render_template(
         "page.html",

@@ -9,11 +9,14 @@ from msgspec import Struct
 
 from chaos.checkers import Finding
 from chaos.history.check import MODELS
+from chaos.report.follow.life import Life
+from chaos.report.follow.lives import followed_lives
 from chaos.report.pages.columns import EXACT_MAX, Column, column, delta_encode
 from chaos.report.pages.logs import Terms, log_states
 from chaos.report.pages.members import MemberTimeline, fault_bars
 from chaos.report.pages.network import Band, Matrix, bands, matrix
 from chaos.report.pages.packets import TrafficTable, traffic_table
+from chaos.report.pages.playback import Playback, cluster_playback, system_playback
 from chaos.report.pages.report import violations
 from chaos.report.pages.ring import RING_LANE, ring_bars
 from chaos.report.pages.timeline import (
@@ -145,6 +148,21 @@ class StoryLine(Struct, frozen=True):
     refs: list[int]
 
 
+class LifeTable(Struct, frozen=True):
+    """Lives as columns. `steps` is the number of each life's rows in `event` and `text`.
+
+    `kind`, `outcome` and `text` are indexes into `words`. `event` has the delta-encoded positions of events.
+    """
+
+    kind: list[int]
+    id: list[str]
+    outcome: list[int]
+    steps: list[int]
+    event: list[int]
+    text: list[int]
+    words: list[str]
+
+
 class Summary(Struct, frozen=True):
     """The figures shown in the page header."""
 
@@ -177,6 +195,8 @@ class PageData(Struct, frozen=True):
     violation: Violation | None
     story: list[StoryLine]
     claims: list[ClaimMark]
+    playback: Playback
+    lives: LifeTable
     system: SystemTables | None = None
 
 
@@ -274,6 +294,8 @@ def page_data(
         violation=_first_violation(timeline, findings),
         story=_story(timeline, story, zero_us),
         claims=_claims(timeline, claims, ()),
+        playback=cluster_playback(timeline),
+        lives=_lives(timeline, followed_lives(trace, run)),
     )
 
 
@@ -318,6 +340,8 @@ def system_data(
         violation=None,
         story=_story(timeline, [sentence for sentence in story if not sentence.is_background], zero_us),
         claims=marks,
+        playback=system_playback(timeline),
+        lives=_lives(timeline, timeline.lives()),
         system=SystemTables(_bars(fault_lane), restarts, packets, caveats, assertions),
     )
 
@@ -417,6 +441,20 @@ def _bars(bars: Sequence[Bar]) -> BarTable:
         last=[bar.last for bar in bars],
         row=[bar.row for bar in bars],
         number=[bar.number for bar in bars],
+        words=list(words),
+    )
+
+
+def _lives(timeline: Timeline, lives: Sequence[Life]) -> LifeTable:
+    words: dict[str, int] = {}
+    steps = [step for life in lives for step in life.steps]
+    return LifeTable(
+        kind=[words.setdefault(life.kind, len(words)) for life in lives],
+        id=[life.id for life in lives],
+        outcome=[words.setdefault(life.outcome, len(words)) for life in lives],
+        steps=[len(life.steps) for life in lives],
+        event=delta_encode([timeline.at(step.event) for step in steps]),
+        text=[words.setdefault(step.text, len(words)) for step in steps],
         words=list(words),
     )
 

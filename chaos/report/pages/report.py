@@ -16,6 +16,9 @@ from msgspec.structs import replace
 
 from chaos.checkers import CHECKERS, Finding
 from chaos.history.wording import COLUMNS, operation_rows
+from chaos.report.follow.allocations import allocation_lives
+from chaos.report.follow.life import Life
+from chaos.report.follow.lives import count_outcomes, writes_in_doubt
 from chaos.report.pages.cluster_size import describe_size
 from chaos.report.pages.markup import NOTHING, render_template
 from chaos.report.pages.members import involved_members
@@ -41,6 +44,7 @@ from cluster.trace_codes import NoteCode
 AFTER_LOAD_S = 5
 DRAWINGS_MAX = 6
 SIDES_MAX = 12
+LISTED_MAX = 100
 OUTAGE_LABELS_MAX = 3
 PERIODS_MAX = 12
 PERIOD_MIN_S = 0.1
@@ -175,6 +179,8 @@ class Report:
         lanes, http_plot = self._system.lanes(self._axis, self._faults, involved), self._users()
         plots = [] if self._system_only else self._plots()
         picture = next(filter(None, (lanes, http_plot, *plots)), NOTHING)
+        doubts = [] if self._system_only else writes_in_doubt(self._trace, self._run)
+        moves = [] if self._system_only else self._moves()
         return render_template(
             "report.html",
             title=title,
@@ -194,6 +200,11 @@ class Report:
             client_plots=self._system.plots(self._axis, self._faults),
             plots=[plot for plot in (http_plot, *plots) if plot and plot is not picture],
             origin="run" if self._zero_us else "trace",
+            doubts=[(self._s(doubt.attempt.sent), doubt) for doubt in doubts[:LISTED_MAX]],
+            doubts_total=len(doubts),
+            doubt_outcomes=count_outcomes(doubts),
+            moves=moves[:LISTED_MAX],
+            moves_total=len(moves),
             periods=self._by_period(),
             metrics=list(metrics.values()),
             coverage=[name for name, is_reached in result.sometimes.items() if is_reached] if result else (),
@@ -201,6 +212,11 @@ class Report:
                 word: [finding for finding in self._findings if finding.ok is ok] for ok, word in _OUTCOMES.items()
             },
         )
+
+    def _moves(self) -> list[Life]:
+        """Return the lives of the allocations that moved, unless they were over before the run."""
+        lives = self._trace.derive(allocation_lives).values()
+        return [life for life in lives if life.outcome and self._s(life.steps[-1].event) >= 0]
 
     def _s(self, event: Event) -> float:
         """Return an event's time in seconds on the run's clock."""

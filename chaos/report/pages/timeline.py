@@ -227,6 +227,8 @@ def _incarnation_roles(timeline: Timeline, lane: int, events: list[Event], end: 
     for event in events:
         if event.k == "role":
             role, term = event.text("role") or STARTING, max(event.number("term"), 0)
+        elif event.k == "store":  # Raft starts as a follower
+            role, term = "follower", max(event.number("term"), 0)
         elif event.k in ("append", "commit"):
             role, term = open_.what, max(event.number("term"), open_.number)
         else:

@@ -20,7 +20,6 @@ LATE_MS: Final = 100
 def node_losses(trace: Trace) -> list[TimedSentence]:
     """Describe the nodes that were declared lost or removed, and add up the time that each loss took."""
     narration: list[TimedSentence] = []
-    proposals = [event for event in trace.kind("lease") if event.get("do") == "lost"]
     alike: dict[tuple[int, str], list[tuple[Event, Event]]] = {}
     for event in trace.derive(node_changes):
         node, index = event.text("node"), event.number("index")
@@ -29,7 +28,7 @@ def node_losses(trace: Trace) -> list[TimedSentence]:
         if event.get("do") == "removed":
             narration.append(sentence_at(event, f"Node {node} was permanently removed at index {index}.", [event]))
             continue
-        before = [one for one in proposals if one.text("node") == node and one.hlc <= event.hlc]
+        before = _proposals_before(trace, event)
         text = f"Node {node} was declared lost at index {index}"
         if before and before[-1].number("silent_ms") >= 0:
             text += f" by {before[-1].n}, which had not heard from it for {before[-1].number('silent_ms')} ms"
@@ -41,6 +40,25 @@ def node_losses(trace: Trace) -> list[TimedSentence]:
         text = f"The loss of {nodes} took {waits}."
         narration.append(sentence_at(losses[-1][0], text, [proposal for _, proposal in losses], rank=1))
     return narration
+
+
+def describe_loss(trace: Trace, loss: Event) -> str:
+    """Say in one sentence that a node was declared lost, and why that took as long as it did."""
+    text = f"{loss.text('node')} was declared lost"
+    before = _proposals_before(trace, loss)
+    return f"{text} after {_sum_of_waits(before[-1])}." if before and before[-1].has("overdue_ms") else f"{text}."
+
+
+def _proposals_before(trace: Trace, loss: Event) -> list[Event]:
+    return [one for one in trace.derive(_proposed_losses).get(loss.text("node"), ()) if one.hlc <= loss.hlc]
+
+
+def _proposed_losses(trace: Trace) -> dict[str, list[Event]]:
+    by_node: dict[str, list[Event]] = {}
+    for event in trace.kind("lease"):
+        if event.get("do") == "lost":
+            by_node.setdefault(event.text("node"), []).append(event)
+    return by_node
 
 
 def _sum_of_waits(proposal: Event) -> str:

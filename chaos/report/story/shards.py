@@ -37,7 +37,7 @@ def shard_moves(trace: Trace) -> list[TimedSentence]:
     for change in trace.derive(owner_changes):
         if not change.removed and not change.added:
             continue
-        event, moves = change.event, _moves(trace, change)
+        event, moves = change.event, owner_moves(trace, change)
         fact = RingChanged(event.t, event.number("epoch"), owners_of(event), moves)
         change_text = f"{_whose(change)}, so jobs are now scheduled by {join_names(fact.owners)}."
         nodes = f"and with it {_describe_moves(moves)}" if moves else "but no node changed its owner"
@@ -49,7 +49,7 @@ def shard_moves(trace: Trace) -> list[TimedSentence]:
 
 def change_label(trace: Trace, change: OwnerChange) -> str:
     """Describe a change in one short line, with the most important part first."""
-    parts = [f"{_whose(change)} ({_share(change.event)})", _describe_moves(_moves(trace, change))]
+    parts = [f"{_whose(change)} ({_share(change.event)})", _describe_moves(owner_moves(trace, change))]
     cause, _ = _cause(trace, change)
     return f"{': '.join(filter(None, parts))}. Cause: {cause}"
 
@@ -64,7 +64,8 @@ def _loss_verb(change: OwnerChange, replica: str) -> str:
     return "gave up" if replica == change.event.text("by") else "lost"
 
 
-def _moves(trace: Trace, change: OwnerChange) -> tuple[OwnerMove, ...]:
+def owner_moves(trace: Trace, change: OwnerChange) -> tuple[OwnerMove, ...]:
+    """Return the nodes that a change of the ring gave another owner."""
     index = change.event.number("index")
     before = _node_owners(trace, owners_of(change.previous), index)
     after = _node_owners(trace, owners_of(change.event), index)

@@ -36,10 +36,12 @@ from chaos.report.story.users import http_outcomes
 from chaos.report.story.violation import affected_operations
 from chaos.report.story.votes import failed_campaigns
 from chaos.report.story.workloads import (
+    blocked_jobs,
     exits_by_faults,
     lease_expiries,
     moves,
     placements,
+    read_outcomes,
     replacements,
     workloads,
     write_outcomes,
@@ -82,6 +84,7 @@ NARRATORS: tuple[Callable[[Trace], list[TimedSentence]], ...] = (
     side_outages,
     stranded_followers,
     slow_writes,
+    blocked_jobs,
     placements,
     moves,
     workloads,
@@ -128,7 +131,7 @@ def explain_trace(
     has_started = not never_started(trace, run)
     if has_started:
         entries += client_outcomes(trace, {system_run(trace, run): history})
-        entries += about_skerry(write_outcomes(trace, first.hlc, run))
+        entries += about_skerry(write_outcomes(trace, first.hlc, run) + read_outcomes(trace, run))
     if system := system_run(trace, run):
         entries += traffic_story(trace, system) + affected_operations(trace, system, history)
     if first.ms > trace.events[0].ms:

@@ -10,6 +10,7 @@ from signal import Signals
 from msgspec.structs import replace
 
 from chaos.checkers.agent_processes import attempt_of, may_overlap
+from chaos.checkers.runner import check_trace
 from chaos.trace.attempts import (
     Attempt,
     all_attempts,
@@ -26,6 +27,7 @@ from chaos.trace.attempts import (
 from chaos.trace.events import Event, Trace
 from chaos.trace.facts import Acknowledged, Ended, Placed, Replaced
 from chaos.trace.faults import ROUNDING_S
+from chaos.trace.load_jobs import belongs_to_run
 from chaos.trace.members import member_name, member_starts
 from chaos.trace.nodes import node_changes
 from chaos.trace.observed import notable_faults
@@ -54,8 +56,7 @@ SIGNAL_NAMES = {signal.value: signal.name for signal in Signals}
 
 def _job_label(trace: Trace, job: str) -> str:
     """Return the job's name. The many jobs of a scenario's load share one label, so they are told together."""
-    run = job.rpartition("/")[2].partition("-")[0]
-    return f"the load's jobs ({run}-*)" if run in trace.derive(_runs) else job
+    return "the load's jobs" if any(belongs_to_run(job, run) for run in trace.derive(_runs)) else job
 
 
 def _job_label_of(trace: Trace, allocation: str) -> str:
@@ -97,6 +98,22 @@ def write_outcomes(trace: Trace, since_hlc: int = 0, run: str = "") -> list[Time
     return [sentence_at(trace.events[-1], text + ".", refs, rank=1, facts=facts)]
 
 
+def read_outcomes(trace: Trace, run: str = "") -> list[TimedSentence]:
+    """Say at the end of the trace how many reads each replica refused, and whether any read was stale."""
+    events = [event for event in trace.kind("op") if event.text("op") == "read" and event.text("ph") != "invoke"]
+    reads = [event for event in events if run and event.text("id").startswith(f"{run}.")]
+    if not reads:
+        return []
+    failed = [event for event in reads if event.text("ph") != "ok"]
+    text = f"{pluralise(len(reads), 'read was', 'reads were')} sent: {len(reads) - len(failed)} answered"
+    by_replica = Counter((event.text("replica"), event.text("code")) for event in failed)
+    for (replica, code), count in sorted(by_replica.items()):
+        text += f", {count} not answered by {replica} ({code})"
+    stale = next(finding for finding in trace.derive(check_trace).invariants if finding.name == "no-stale-read")
+    text += {True: ". No replica served a stale read", False: ". A read was stale", None: ""}[stale.ok]
+    return [sentence_at(trace.events[-1], f"{text}.", _examples(reads), rank=1)]
+
+
 def _outcome_counts(results: list[Event]) -> str:
     """Count results in words: ``7 acknowledged, 2 rejected (no-quorum 2), 1 with an unknown outcome``."""
     phases = Counter(event.text("ph") for event in results)
@@ -126,6 +143,15 @@ def moves(trace: Trace) -> list[TimedSentence]:
             text = f"The rebalancer began to move {event.text('allocation')} {where} {event.text('why')}."
             narration.setdefault(event.number("index"), sentence_at(event, text, [event]))
     return list(narration.values())
+
+
+def blocked_jobs(trace: Trace) -> list[TimedSentence]:
+    """Say why a planner found no node for a job."""
+    narration = []
+    for event in trace.kind("blocked"):
+        text = f"{event.n} found no node for {event.text('job')}: {event.text('why')}."
+        narration.append(sentence_at(event, text, [event], topic=f"{_job_label(trace, event.text('job'))} is blocked"))
+    return narration
 
 
 def placements(trace: Trace) -> list[TimedSentence]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 
 import click
@@ -11,15 +12,17 @@ import msgspec
 
 from chaos.checkers.runner import check_trace
 from chaos.errors import TraceUnreadable
+from chaos.report.follow.lives import find_life, writes_in_doubt
 from chaos.report.pages.page import view_directory
 from chaos.report.story.diff import ComparedRun, diff_runs, format_diff
 from chaos.report.story.headlines import headlines
 from chaos.report.story.summary import explain_trace
 from chaos.scenario.results import TRACE_DIRECTORY, read_result
-from chaos.trace.clock import run_since_s
+from chaos.trace.clock import run_clock, run_since_s
 from chaos.trace.events import Trace
 from chaos.trace.export import FORMATS
 from chaos.trace.reader import damage, read_trace, unexplained_truncations
+from chaos.trace.sentence import Sentence, pluralise
 from skerry.cli.common import REFS_SHOWN, Target, output_option, print_findings, target_options, verbose_option
 from skerry.cli.output import echo, print_json, progress
 from skerry.cli.paths import OUTPUT_DIRECTORY, OUTPUT_FILE
@@ -114,9 +117,11 @@ def fetch(target: Target, out: Path) -> int:
 @trace.command()
 @click.argument("directory", type=click.Path(path_type=Path))
 @click.option("--skerry", "with_skerry", is_flag=True, help="In a run with a [system], also tell Skerry's own story.")
+@click.option("--follow", metavar="NAME", help="Tell only the life of this node, allocation or request ID.")
+@click.option("--in-doubt", is_flag=True, help="List the writes whose clients got no outcome, or a provisional one.")
 @output_option
 @verbose_option
-def explain(directory: Path, with_skerry: bool, output: str, verbose: bool) -> int:
+def explain(directory: Path, with_skerry: bool, follow: str | None, in_doubt: bool, output: str, verbose: bool) -> int:
     """Summarize the trace in DIRECTORY in a few lines, then tell the whole run in plain sentences.
 
     The story states every fault and outage. It names a cause only if the trace supports it. With --verbose, each
@@ -125,10 +130,17 @@ def explain(directory: Path, with_skerry: bool, output: str, verbose: bool) -> i
     \b
     Examples:
       skerry trace explain skerry-dev/trace
+      skerry trace explain skerry-dev/trace --follow web.0
     """
+    if follow is not None and in_doubt:
+        raise UsageError("--follow and --in-doubt cannot be combined", hint="list the writes first, then follow one")
     found = _read(directory)
     result = read_result(directory.parent if directory.name == TRACE_DIRECTORY else directory)
     run, started_s = ("", None) if result is None else (result.run, result.started_s)
+    if follow is not None:
+        return _follow(found, run, follow, output, verbose=verbose)
+    if in_doubt:
+        return _list_doubts(found, run, output)
     history, claims = (None, ()) if result is None else (result.history, result.claims)
     summary = headlines(found, since_s=run_since_s(found, run, started_s), run=run, history=history)
     sentences = [
@@ -140,11 +152,60 @@ def explain(directory: Path, with_skerry: bool, output: str, verbose: bool) -> i
     for line in summary:
         echo(f"{line.label + ':':<13} {line.text}")
     print()
+    _print_sentences(sentences, verbose=verbose)
+    return OK
+
+
+def _follow(found: Trace, run: str, name: str, output: str, *, verbose: bool) -> int:
+    life = find_life(found, name)
+    if life is None:
+        hint = "name a node such as a1, an allocation such as web.0, or a request ID from --in-doubt"
+        raise UsageError(f"the trace has no node, allocation or write named {name!r}", hint=hint)
+    zero_ms = _zero_ms(found, run)
+    sentences = [
+        Sentence(step.text, (step.event.ref,), step.event.ms / 1000, offset_s=(step.event.ms - zero_ms) / 1000)
+        for step in life.steps
+    ]
+    if output == "json":
+        followed = {"kind": life.kind, "id": life.id, "outcome": life.outcome, "sentences": sentences}
+        print_json(msgspec.to_builtins(followed))
+        return OK
+    echo(f"{life.kind.capitalize()} {life.id}{': ' if life.outcome else ''}{life.outcome}")
+    _print_sentences(sentences, verbose=verbose)
+    return OK
+
+
+def _list_doubts(found: Trace, run: str, output: str) -> int:
+    doubts, zero_ms = writes_in_doubt(found, run), _zero_ms(found, run)
+    rows = [
+        {
+            "id": doubt.life.id,
+            "job": doubt.attempt.sent.text("key"),
+            "offset_s": (doubt.attempt.sent.ms - zero_ms) / 1000,
+            "answer": doubt.answer,
+            "outcome": doubt.life.outcome,
+        }
+        for doubt in doubts
+    ]
+    if output == "json":
+        print_json({"writes": rows})
+        return OK
+    for row in rows:
+        echo("{offset_s:8.3f} s  {id} ({job}): the client got {answer}; {outcome}".format_map(row))
+    echo(f"{pluralise(len(rows), 'write was', 'writes were').capitalize()} in doubt.")
+    return OK
+
+
+def _zero_ms(found: Trace, run: str) -> int:
+    clock = run_clock(found, run)
+    return (found.first if clock is None else clock.zero).ms
+
+
+def _print_sentences(sentences: Sequence[Sentence], *, verbose: bool) -> None:
     for sentence in sentences:
         more = f" +{len(sentence.refs) - REFS_SHOWN}" if len(sentence.refs) > REFS_SHOWN else ""
         evidence = ", ".join(sentence.refs[:REFS_SHOWN])
         echo(f"{sentence.line}  [{evidence}{more}]" if evidence and verbose else sentence.line)
-    return OK
 
 
 @trace.command()
@@ -154,7 +215,7 @@ def explain(directory: Path, with_skerry: bool, output: str, verbose: bool) -> i
 def view(directory: Path, out: Path, output: str) -> int:
     """Render the trace in DIRECTORY as an HTML report.
 
-    The page has a summary, latency and throughput plots, and a timeline of messages, faults and their causes. For a
+    The page has a summary, plots, a playback of the run, and a timeline of messages, faults and their causes. For a
     run directory of `chaos run`, it also has the verdict. It is self-contained and works offline.
 
     \b

@@ -1,6 +1,6 @@
 // The writes to jobs and nodes. Each is confirmed in a form, which also shows a refusal or an unknown outcome.
 
-import { h } from './dom.js';
+import { h } from '../../../chaos/report/picture/dom.js';
 import { button, capital, dialog, field, plural, post, toast } from './widgets.js';
 
 export const ENDED = ['stopped', 'complete', 'failed'];

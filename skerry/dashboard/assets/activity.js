@@ -2,7 +2,7 @@
 
 import { api } from './api.js';
 import { chart, rounded } from './chart.js';
-import { h } from './dom.js';
+import { h } from '../../../chaos/report/picture/dom.js';
 import { amount, card, dateTime, empty, problem, ROWS_MAX, table } from './widgets.js';
 
 const WINDOWS_S = [60, 120, 300, 600];

@@ -1,7 +1,7 @@
 // Line charts over time.
 
-import { h } from './dom.js';
-import { isPhone } from './widgets.js';
+import { h } from '../../../chaos/report/picture/dom.js';
+import { isPhone } from '../../../chaos/report/picture/shapes.js';
 
 const [HEIGHT, LEFT, TOP, BOTTOM] = [150, 46, 8, 128];
 const LOAD_WINDOWS_S = [20, 40, 60, 120];

@@ -2,10 +2,13 @@
 
 import { api } from './api.js';
 import { loadChart } from './chart.js';
-import { h } from './dom.js';
-import { effectOn, halted, injected, observed } from './effects.js';
+import { h } from '../../../chaos/report/picture/dom.js';
+import { effectOn, halted } from '../../../chaos/report/picture/effects.js';
+import { picture, replicaState, reportedState } from '../../../chaos/report/picture/picture.js';
+import { effectTag } from '../../../chaos/report/picture/shapes.js';
+import { injected, observed } from './effects.js';
 import { delayInput, faultButton, faultList, inject, linkInspector, number, Selection } from './faults.js';
-import { effectTag, hashRing, nodeState, relayedPaths, replicaState, reportedState, topology } from './topology.js';
+import { hashRing, nodeState } from './topology.js';
 import {
   amount,
   badge,
@@ -281,7 +284,7 @@ function routes(state) {
     'Routes',
     h(
       'span.soft',
-      `${names.join(' and ')} topology, ${relayedPaths(state).length} relayed; round trips are measured end to end`,
+      `${names.join(' and ')} topology, ${state.routes.length} relayed; round trips are measured end to end`,
     ),
     table(
       ['From', ...state.replicas.map(({ id }) => `To ${id}`)],
@@ -345,6 +348,17 @@ function failingJobs(jobs, nowMs) {
   ];
 }
 
+/** @param {Api.DashboardState} state */
+function clusterPicture(state) {
+  function select(target, byKeyboard) {
+    if (target.allocation) location.hash = `#/jobs/${target.allocation.replace(/\.\d+$/, '')}`;
+    else selection.toggle(target, byKeyboard);
+  }
+  const omitted = nodeCount(state) - state.nodes.length;
+  const legend = omitted > 0 && h('a', { href: '#/nodes' }, plural(omitted, 'more node'));
+  return picture(state, { selected: selection.target, select, legend });
+}
+
 /** @type {import('./main.js').Page} */
 export const clusterPage = {
   /** The ring is large, so it is loaded only when its owners change. */
@@ -387,7 +401,7 @@ export const clusterPage = {
             button('More faults…', () => faultDialog(state), { unless: state.locked, 'data-key': 'f' }),
           ],
           comparison(state),
-          topology(state, selection.target, selection.toggle),
+          clusterPicture(state),
         ),
         // The load is beside the topology, so that a laptop shows a fault and its effect on writes together.
         h(

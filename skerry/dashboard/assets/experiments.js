@@ -1,7 +1,7 @@
 // The pages for running and searching scenarios, and for browsing the results.
 
 import { api } from './api.js';
-import { h } from './dom.js';
+import { h } from '../../../chaos/report/picture/dom.js';
 import {
   badge,
   button,

@@ -2,9 +2,11 @@
 // selected.
 
 import { api } from './api.js';
-import { h } from './dom.js';
-import { describeLink, impairment, injected } from './effects.js';
-import { describeRoute, shortName, workloadTopology } from './topology.js';
+import { h } from '../../../chaos/report/picture/dom.js';
+import { describeLink, impairment } from '../../../chaos/report/picture/effects.js';
+import { shortName } from '../../../chaos/report/picture/shapes.js';
+import { injected } from './effects.js';
+import { describeRoute, workloadTopology } from './topology.js';
 import {
   applicationLink,
   badge,

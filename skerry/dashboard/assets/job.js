@@ -3,7 +3,7 @@
 import { ENDED, promoteButton, restartButton, scaleButton, stopButton } from './actions.js';
 import { eventsCard, readEvents, readUsage, usageCard } from './activity.js';
 import { api } from './api.js';
-import { h } from './dom.js';
+import { h } from '../../../chaos/report/picture/dom.js';
 import { workloadFaults } from './faults.js';
 import { logsTab } from './logs.js';
 import { autoscalingCards } from './traffic.js';

@@ -1,7 +1,7 @@
 // A job's logs. The browser keeps the latest lines of one container, and searches those.
 
 import { api } from './api.js';
-import { h } from './dom.js';
+import { h } from '../../../chaos/report/picture/dom.js';
 import { amount, card, clock, empty, plural, problem, redraw } from './widgets.js';
 
 // A line has up to 16 KiB, so a limit on lines alone would let a workload freeze the tab.

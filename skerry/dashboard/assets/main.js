@@ -1,7 +1,7 @@
 // The frame of the dashboard: login, navigation, theme, keyboard shortcuts and polling.
 
 import { api, hasToken, setToken, takeToken } from './api.js';
-import { h, patch } from './dom.js';
+import { h, patch } from '../../../chaos/report/picture/dom.js';
 import { clusterPage } from './cluster.js';
 import { injected } from './effects.js';
 import { runPage, runsPage, scenariosPage, searchesPage, searchPage } from './experiments.js';

@@ -3,7 +3,7 @@
 import { nodeButton } from './actions.js';
 import { eventsCard, readEvents, readUsage, usageCard } from './activity.js';
 import { api } from './api.js';
-import { h } from './dom.js';
+import { h } from '../../../chaos/report/picture/dom.js';
 import { nodeState } from './topology.js';
 import { badge, capital, card, facts, heading, jobLink, plural, staleNotice, table } from './widgets.js';
 import { cpuMeter, crumb, driver, exitText, memoryMeter } from './workloads.js';

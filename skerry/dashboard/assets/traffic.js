@@ -2,7 +2,7 @@
 
 import { api } from './api.js';
 import { chart, rounded } from './chart.js';
-import { h } from './dom.js';
+import { h } from '../../../chaos/report/picture/dom.js';
 import { capital, card, clock, empty, facts, heading, jobLink, Pager, problem, staleNotice, table } from './widgets.js';
 
 const WINDOWS_S = [60, 120, 180, 300, 450, 600, 900, 1200];

@@ -2,7 +2,7 @@
 
 import { isStopped, writeDialog } from './actions.js';
 import { api } from './api.js';
-import { h } from './dom.js';
+import { h } from '../../../chaos/report/picture/dom.js';
 import { button, card, dateTime, empty, field, post, toast } from './widgets.js';
 
 /** The fields that a rollback takes from the current version. */

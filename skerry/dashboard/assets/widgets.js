@@ -1,7 +1,7 @@
 // Building blocks and formatting shared by the pages.
 
 import { api } from './api.js';
-import { h, patch } from './dom.js';
+import { h, patch } from '../../../chaos/report/picture/dom.js';
 
 const TONES = {
   good: ['healthy', 'ready', 'running', 'pass', 'complete', 'ok', 'applied', 'adopted', 'succeeded'],
@@ -48,8 +48,6 @@ const TONES = {
 export const ROWS_MAX = 200;
 const EMPTY_PAGES_MAX = 25;
 
-/** Whether style.css uses its phone layout. Drawings are then narrower, so that their text is not scaled down. */
-export const isPhone = () => matchMedia('(max-width: 640px)').matches;
 export const tone = (word) => Object.keys(TONES).find((name) => TONES[name].includes(word)) ?? 'plain';
 export const badge = (word) => h('span.badge', { class: tone(word) }, word);
 export const empty = (...text) => h('p.empty', text);

@@ -2,9 +2,10 @@
 
 import { ENDED, stopButton, submitJob } from './actions.js';
 import { api } from './api.js';
-import { h } from './dom.js';
+import { h } from '../../../chaos/report/picture/dom.js';
 import { workloadFaults } from './faults.js';
-import { nodeState, shortName } from './topology.js';
+import { shortName } from '../../../chaos/report/picture/shapes.js';
+import { nodeState } from './topology.js';
 import {
   amount,
   applicationLink,

@@ -242,19 +242,36 @@ async def test_rollback_does_only_what_its_form_showed(browser, dev, client):
 
 
 @pytest.mark.slow
+async def test_picture_shows_the_fenced_copy_of_an_isolated_node_beside_its_replacement(browser, dev, client):
+    await client.jobs.submit(service("fenced", on_disconnect="stop"))
+    async with visit(browser, dev, "cluster") as page:
+        copy = page.locator(".node:has(.copy.running[data-copy='default/fenced.0'])")
+        node = await copy.get_attribute("data-id")
+        await press(page, f"Node {node}")
+        await page.get_by_role("button", name="Isolate", exact=True).click()
+        await page.wait_for_selector(f".side [data-id={node}] .copy.fenced[data-copy='default/fenced.0']")
+        await page.wait_for_selector(f"[data-id={node}] .copy.fenced.unexpected")
+        assert await copy.get_attribute("data-id") != node
+        await press(page, "Heal all")
+        await wait_for_script(page, "!document.querySelector('.node .copy.fenced')")
+        await page.click("[data-copy='default/fenced.0']")
+        await shows(page, "Placement")
+
+
+@pytest.mark.slow
 async def test_load_stays_out_of_the_job_list(browser, dev, client):
     async with visit(browser, dev, "cluster") as page:
         await press(page, "Start load")
 
         async def has_load() -> bool:
-            return bool((await client.jobs.list(prefix="default/skerry-load-")).jobs)
+            return bool((await client.jobs.list(prefix="default/load")).jobs)
 
         await eventually(has_load, "the load has a job", pause_s=0.05)
         await press(page, "Jobs")
         await shows(page, "Show the load generator")
-        assert "load-" not in await page.inner_text("main")
+        assert "load0-" not in await page.inner_text("main")
         await page.get_by_label("Show the load generator").check()
-        await shows(page, "load-")
+        await shows(page, "load0-")
 
         async def is_purged() -> bool:
             return not await has_load()

@@ -11,19 +11,31 @@ const SAVE_PAUSE_MS = 150;
 
 /**
  * Return the fragment that describes a timeline. Its times are seconds on the run's clock.
- * @param {Pick<Timeline, 'runs' | 'run' | 'view' | 'state'>} timeline
+ * @param {Pick<Timeline, 'runs' | 'run' | 'view' | 'state' | 'follow'>} timeline
  */
-export function fragmentOf({ runs, run, view, state }) {
+export function fragmentOf({ runs, run, view, state, follow }) {
   const seconds = (us) => run.clock.toSeconds(us).toFixed(6);
   const parts = [`t=${seconds(view.first)}`, `w=${(view.duration / 1e6).toFixed(6)}`];
   if (state.picked >= 0) parts.push(`ev=${encodeURIComponent(run.ref(state.picked))}`);
   else parts.push(`at=${seconds(state.cursor)}`);
   if (state.packet >= 0) parts.push(`packet=${state.packet}`);
   if (run !== runs[0]) parts.push('lanes=skerry');
+  if (follow?.life) parts.push(`follow=${encodeURIComponent(follow.life.id)}`);
   if (view.isLogical) parts.push('order=logical');
   if (state.query) parts.push(`q=${encodeURIComponent(state.query)}`);
   const hidden = run.messages.classes.filter((_, index) => !state.classes[index]);
   if (hidden.length) parts.push(`off=${hidden.join(',')}`);
+  return `#${parts.join('&')}`;
+}
+
+/**
+ * Return the fragment that opens a moment of the playback.
+ * @param {Timeline} timeline
+ */
+function playbackFragment({ runs, run, playback, follow }) {
+  const parts = [`play=${run.clock.toSeconds(Math.floor(playback.us)).toFixed(6)}`];
+  if (run !== runs[0]) parts.push('lanes=skerry');
+  if (follow.life) parts.push(`follow=${encodeURIComponent(follow.life.id)}`);
   return `#${parts.join('&')}`;
 }
 
@@ -39,6 +51,8 @@ export function parseFragment(fragment, clock) {
     first: clock.fromSeconds(number('t')),
     duration: number('w') * 1e6,
     cursor: clock.fromSeconds(number('at')),
+    moment: Math.round(clock.fromSeconds(number('play'))),
+    follow: parameters.get('follow'),
     packet: Number.parseInt(parameters.get('packet'), 10),
     ref: parameters.get('ev'),
     query: parameters.get('q'),
@@ -52,6 +66,8 @@ export function parseFragment(fragment, clock) {
 export class Address {
   #lastHash = location.hash;
   #saveTimer;
+  /** The part of the page that the reader has used last: `timeline` or `playback`. */
+  #part = 'timeline';
 
   /** @param {Timeline} timeline */
   constructor(timeline) {
@@ -63,7 +79,8 @@ export class Address {
   }
 
   /** Save once the view has stopped moving. Browsers limit how often a page may change its history. */
-  saveSoon() {
+  saveSoon(part) {
+    this.#part = part;
     clearTimeout(this.#saveTimer);
     this.#saveTimer = setTimeout(() => this.#save(), SAVE_PAUSE_MS);
   }
@@ -71,7 +88,7 @@ export class Address {
   #save() {
     if (this.timeline.signal.aborted) return;
     if (location.hash !== this.#lastHash) return; // a new address is waiting for its `hashchange` event
-    const fragment = fragmentOf(this.timeline);
+    const fragment = this.#part === 'playback' ? playbackFragment(this.timeline) : fragmentOf(this.timeline);
     try {
       history.replaceState(null, '', fragment);
     } catch {
@@ -105,6 +122,11 @@ export class Address {
       timeline.switchLanes().address.load();
       return;
     }
+    timeline.follow.select(wanted.follow);
+    if (Number.isFinite(wanted.moment)) {
+      timeline.playback.open(wanted.moment);
+      return;
+    }
     state.classes = run.messages.classes.map((name) => !wanted.hiddenClasses.includes(name));
     showLegend(timeline);
     view.isLogical = wanted.isLogical && !run.system;
@@ -122,6 +144,7 @@ export class Address {
     if (location.hash) $('timeline').scrollIntoView();
     if (Number.isFinite(wanted.first) && wanted.duration > 0) view.show(wanted.first, wanted.duration);
     else if (e >= 0) view.show(run.x[e] - 500e3, 1e6);
+    else if (timeline.follow.life) timeline.follow.reveal();
 
     if (wanted.panel === 'none') panel.setVisible(false);
     else if (TABS.includes(wanted.panel)) panel.open(wanted.panel);

@@ -54,7 +54,15 @@ export class Causes {
   of(e) {
     const past = this.#spread(e, -1, this.before);
     const future = this.#spread(e, 1, this.after);
-    return { event: e, past, future };
+    return { event: e, isLife: false, past, future };
+  }
+
+  /** Return cones that contain only these events. */
+  only(events) {
+    const member = new Uint8Array(this.run.count);
+    for (const e of events) member[e] = 1;
+    const edge = this.run.lanes.map(() => null);
+    return { event: -1, isLife: true, past: { member, size: 0, edge }, future: { member, size: 0, edge } };
   }
 
   #spread(e, step, edges) {

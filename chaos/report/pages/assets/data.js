@@ -57,7 +57,7 @@ export class Run {
     this.count = events.count;
     this.start = events.start;
     this.kinds = events.kinds;
-    this.lives = events.lives;
+    this.incarnations = events.lives;
     this.kind = Uint16Array.from(events.kind);
     this.life = Uint16Array.from(events.life);
     this.lane = this.life.map((life) => events.lives[life][0]);
@@ -78,6 +78,8 @@ export class Run {
     this.violation = raw.violation;
     this.claims = raw.claims;
     this.network = raw.network;
+    this.playback = raw.playback;
+    this.lives = raw.lives;
     this.logs = raw.logs.map((log) => ({
       ...log,
       x: sums(log.x),
@@ -160,7 +162,7 @@ export class Run {
     return this.lanes[this.lane[e]].name;
   } // a client's name, for its operations
   ref(e) {
-    return `${this.lives[this.life[e]][1]}/${this.i[e]}`;
+    return `${this.incarnations[this.life[e]][1]}/${this.i[e]}`;
   }
 
   field(e, name) {

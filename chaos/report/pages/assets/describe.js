@@ -78,6 +78,8 @@ export function eventWords(run, e) {
     operation: () => describeOperation(run, e),
     output: () => f('text'),
     assertion: () => `${run.field(e, 'held') ? 'held' : 'VIOLATED'} ${f('text')}`,
+    proposal: () => (f('to') ? `forwards ${f('id')} to ${f('to')}` : `makes ${f('id')} entry ${f('index')}`),
+    blocked: () => `finds no node for ${f('job')}: ${f('why')}`,
     job: () => `${f('do')} ${f('job')}`,
     node: () => `${f('do')} ${f('node')}: ${f('state')}`,
     admin: () => f('text'),

@@ -1,7 +1,7 @@
 // Find and create elements. Trace content is inserted as text, never as markup.
 
 /** @typedef {Record<'chart' | 'overview', HTMLCanvasElement>} Canvases */
-/** @typedef {Record<'cursor' | 'find' | 'host' | 'log-find', HTMLInputElement>} Inputs */
+/** @typedef {Record<'cursor' | 'find' | 'host' | 'log-find' | 'position' | 'speed', HTMLInputElement>} Inputs */
 /** @typedef {Canvases & Inputs} TypedElements */
 
 /**

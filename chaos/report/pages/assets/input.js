@@ -100,6 +100,21 @@ export function listen(timeline) {
       if (key.key === 'Escape') chart.focus();
       return;
     }
+    if ($('playback').contains(key.target)) {
+      // A button or a menu has its own use for some keys.
+      const isTaken = key.target.tagName === 'SELECT' ||
+        (key.key === ' ' && key.target.matches('button, [role=button]'));
+      if (isTaken) return;
+      if (timeline.playback.shortcuts[key.key]) {
+        key.preventDefault();
+        timeline.playback.shortcuts[key.key]();
+        return;
+      }
+    }
+    if (key.key === 'g') {
+      timeline.playback.open(key.target === chart ? timeline.state.cursor : undefined);
+      return;
+    }
     if (
       key.target !== chart &&
       ['ArrowUp', 'ArrowDown', 'ArrowLeft', 'ArrowRight', 'Home', 'End', 'Enter', ' '].includes(key.key)

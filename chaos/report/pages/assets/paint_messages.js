@@ -27,7 +27,7 @@ export function paintMessages(p) {
   const lost = [];
   let hidden = 0;
   messages.within(view.first, view.last, (m) => {
-    if (!state.classes[messages.class[m]]) return;
+    if (!state.classes[messages.class[m]] || (state.cone?.isLife && !inFuture(state.cone, run, m))) return;
     if (messages.received[m] < 0) { if (state.lost) lost.push(m); }
     else if (messages.from[m] !== messages.to[m]) shown.push(m);
     else hidden++;

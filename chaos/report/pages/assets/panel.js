@@ -50,7 +50,12 @@ export class Panel {
     $(`tab-${this.current}`).focus();
   }
 
+  /** List the steps of the life that is followed, or else the story. */
   story() {
+    if (this.timeline.follow.life) {
+      $('pane-story').replaceChildren(this.#life());
+      return;
+    }
     const list = element('ol', { class: 'story' });
     const violated = (sentence) => Number(sentence.tone === 'bad');
     for (const sentence of [...this.run.story].sort((a, b) => violated(b) - violated(a))) { // violations first
@@ -67,6 +72,36 @@ export class Panel {
     }
     $('pane-story').replaceChildren(
       this.run.story.length ? list : element('p', { class: 'empty' }, 'The trace has nothing to summarise.'),
+    );
+  }
+
+  #life() {
+    const { run, timeline: { follow, selection } } = this;
+    const { life } = follow;
+    const button = (action, ...content) =>
+      Object.assign(element('button', { type: 'button' }, ...content), { onclick: action });
+    const item = ({ e, x, text }) =>
+      element(
+        'li',
+        {},
+        button(
+          () => selection.pick(e, true),
+          element('time', {}, run.clock.milliseconds(x)),
+          element('span', {}, text),
+        ),
+      );
+    const actions = [
+      button(() => follow.reveal(), 'Zoom to it'),
+      button(() => follow.open(life.id), '▶ Play it'),
+      button(() => selection.clear(), 'Stop following'),
+    ];
+    return element(
+      'div',
+      { class: 'life' },
+      element('b', {}, life.title),
+      element('p', { class: 'remark' }, life.outcome),
+      element('div', { class: 'tools' }, ...actions),
+      element('ol', { class: 'story' }, ...life.steps.map(item)),
     );
   }
 
@@ -130,7 +165,7 @@ export class Panel {
       ['hlc', run.hlc(e)],
       ['t', run.wall(e)],
     ];
-    const cones = element(
+    const cones = this.timeline.follow.life ? this.#life() : element(
       'p',
       { class: 'cone' },
       element('b', { class: 'past' }, `${cone.past.size.toLocaleString('en')} before`),

@@ -23,9 +23,9 @@ export function followReportClick(timeline, click) {
 /** @param {Timeline} timeline */
 function followButton(timeline, dataset) {
   const { runs, run, navigation } = timeline;
-  const { claim, cited, ref, span } = dataset;
+  const { claim, cited, follow, ref, span } = dataset;
   // Claims and their operations are in the system's lanes. Refs are in Skerry's own.
-  const needsOtherLanes = claim || cited ? run !== runs[0] : ref && run.system;
+  const needsOtherLanes = claim || cited ? run !== runs[0] : (ref || follow) && run.system;
   if (needsOtherLanes) {
     followButton(timeline.switchLanes(), dataset);
   } else if (claim && claim === runs.at(-1).violation?.name) {
@@ -35,6 +35,8 @@ function followButton(timeline, dataset) {
   } else if (cited) {
     const { operations } = run;
     navigation.visitEvent(operations.first[operations.number.indexOf(Number(cited))] ?? -1);
+  } else if (follow) {
+    timeline.follow.open(follow);
   } else if (span) {
     const [from, to] = span.split(' ').map((seconds) => run.clock.fromSeconds(Number(seconds)));
     navigation.visit(from, to);

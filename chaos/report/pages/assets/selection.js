@@ -13,10 +13,12 @@ export class Selection {
 
   /** Select an event, or nothing if `e` is -1. With `reveal`, scroll to it. */
   pick(e, reveal = false) {
-    const { run, state, causes, panel, navigation } = this.timeline;
+    const { run, state, causes, panel, navigation, follow } = this.timeline;
     state.picked = e;
     state.packet = -1;
-    state.cone = e < 0 || run.system ? null : causes.of(e);
+    // The cones of a write would contain half of the run, so it is followed instead.
+    if (e >= 0 && !follow.life?.events.has(e)) follow.select(follow.subjectOf(e));
+    if (!follow.life) state.cone = e < 0 || run.system ? null : causes.of(e);
     panel.event(e, state.cone);
     if (e >= 0) {
       state.cursor = run.x[e];
@@ -50,6 +52,7 @@ export class Selection {
 
   /** End the selection, and remove the marks of a search or a sentence. */
   clear() {
+    this.timeline.follow.select(null);
     this.pick(-1);
     this.timeline.state.hits = null;
     this.timeline.panel.here(null);
@@ -57,13 +60,22 @@ export class Selection {
 
   /** Select whatever is at a point of the chart. A click on a link's strip also zooms in towards its packets. */
   click(x, y) {
-    const { view, picker, painter } = this.timeline;
+    const { view, layout, picker, painter } = this.timeline;
     const e = picker.at(x, y);
     const target = picker.target(x, y);
     if (e >= 0) this.pick(e);
     else if (target?.packet) this.pickPacket(target.packet);
     else if (x >= view.gutter) this.point(view.us(x));
+    else this.#followLane(layout.at(y + view.scroll));
     if (e < 0 && target?.link) view.zoom(Math.min(0.25, PACKET_ARROWS_MAX / 4 / painter.figures.inView), x);
+  }
+
+  #followLane(lane) {
+    const { run, follow, panel } = this.timeline;
+    this.pick(-1);
+    follow.toggle(run.lanes[lane]?.name);
+    panel.open('story');
+    this.timeline.moved();
   }
 
   moveCursor(pixels) {

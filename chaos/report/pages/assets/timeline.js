@@ -5,6 +5,7 @@ import { Address } from './address.js';
 import { Causes } from './causes.js';
 import { connectControls } from './controls.js';
 import { $ } from './dom.js';
+import { Follow } from './follow.js';
 import { listen } from './input.js';
 import { Layout } from './layout.js';
 import { showLegend } from './legend.js';
@@ -15,6 +16,7 @@ import { Overview } from './overview.js';
 import { Painter } from './paint.js';
 import { Panel } from './panel.js';
 import { Picker } from './pick.js';
+import { Playback } from './playback.js';
 import { plotAxis } from './report_links.js';
 import { Search } from './search.js';
 import { Selection } from './selection.js';
@@ -52,6 +54,8 @@ export class Timeline {
     this.navigation = new Navigation(this);
     this.search = new Search(this);
     this.address = new Address(this);
+    this.follow = new Follow(this);
+    this.playback = new Playback(this);
     this.panel = new Panel(this);
     this.moment = new Moment(run);
     this.log = new MergedLog(run, this.selection);
@@ -75,11 +79,11 @@ export class Timeline {
     showStatus(this);
   }
 
-  /** Draw in the next frame, and record the view in the URL. */
-  moved() {
+  /** Draw in the next frame, and record the view of this part of the page in the URL. */
+  moved(part = 'timeline') {
     if (!this.#isFrameRequested) requestAnimationFrame(() => this.draw());
     this.#isFrameRequested = true;
-    this.address.saveSoon();
+    this.address.saveSoon(part);
   }
 
   /** Fit the canvases to their size on the page, and draw at once. */
@@ -137,6 +141,7 @@ export class Timeline {
       layout,
       picker,
       actions,
+      playback: this.playback,
       figures: this.painter.figures,
       draw: () => this.draw(),
     };

@@ -89,6 +89,8 @@ class Sample:
         leaders: Every replica that led, even if in an old term.
         programs: The processes of all machines that ran, each as ``MACHINE/PROGRAM#NUMBER``.
         has_fault: Whether any injected fault was active.
+        roles: The role and the term of each running replica.
+        owners: The owner of each node, on the replica that has applied the most.
     """
 
     at_s: float
@@ -99,6 +101,8 @@ class Sample:
     leaders: dict[str, LeaderView]
     programs: frozenset[str]
     has_fault: bool
+    roles: dict[str, tuple[str, int]]
+    owners: dict[str, str | None]
 
 
 @dataclass
@@ -144,6 +148,8 @@ class Witness:
         self._open: dict[tuple[str, str, int], Process] = {}
         self._decided_ms: dict[int, int] = {}
         self._due_ns = 0
+        self._applied = 0
+        self._owners: dict[str, str | None] = {}
 
     def watch(self, cluster: SimCluster, api: SimApi) -> None:
         """Begin to record. Call this before the cluster starts."""
@@ -213,7 +219,16 @@ class Witness:
         hosts = cluster.world.hosts.values()
         programs = frozenset(process.name for host in hosts for process in host.incarnations if not process.halted)
         state = frozenset(running), halted, frozenset(blocked), leaders, programs, bool(self._faults)
-        self.samples.append(Sample(now_s, leader, *state))
+        cores = {name: replicas[name].replication.driver.core for name in running}
+        roles = {name: (core.role.value, core.term) for name, core in cores.items()}
+        self.samples.append(Sample(now_s, leader, *state, roles, self._newest_owners()))
+
+    def _newest_owners(self) -> dict[str, str | None]:
+        for replica in self._cluster.live_replicas().values():
+            if replica.state.index > self._applied:
+                store, self._applied = replica.state.store, replica.state.index
+                self._owners = {node: store.shards.owner(node) for node in store.nodes.slot_of}
+        return self._owners
 
     def _sample_nodes(self) -> None:
         now_s = self._now_s()

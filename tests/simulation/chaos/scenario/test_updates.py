@@ -52,7 +52,7 @@ def test_update_replaces_every_allocation(scenario, tmp_path):
     result = run_scenario(scenario(WORKING), out=tmp_path / "run")
     assert result.verdict == "pass", result.reasons
     starts = [event for event in read_trace(tmp_path / "run").kind("run") if event.get("do") == "start"]
-    assert sorted(event.text("allocation")[-5:] for event in starts) == ["web.0", "web.0", "web.1", "web.1"]
+    assert sorted(event.text("allocation")[-2:] for event in starts) == [".0", ".0", ".1", ".1"]
 
 
 @pytest.mark.parametrize(("strategy", "verdict"), [("RollingUpdate", "pass"), ("Recreate", "fail")])

@@ -71,7 +71,9 @@ def test_pinned_clients_run_job_files_reads_and_locks_through_a_partition(chaos)
     assert (stored.metrics, stored.backend) == (metrics, "sim")
     trace = read_trace(directory)
     binds = [event for event in trace.kind("place") if event.get("do") == "bind"]
-    assert {(e.get("job"), e.get("requests")["cpu_millicores"]) for e in binds} == {(f"shop/{stored.run}-0-web", 250)}
+    assert {(e.get("job"), e.get("requests")["cpu_millicores"]) for e in binds} == {
+        (f"shop/load0-web-{stored.run[-5:]}", 250)
+    }
     operations = [event.raw for event in trace.kind("op") if event.has("side")]
     assert all(operation["replica"] in stored.sides[operation["side"]] for operation in operations)
     assert len({(operation["id"], operation["side"]) for operation in operations}) == len(

@@ -39,13 +39,13 @@ class Run:
         return self
 
     def start(self, ms: int, node: str, epoch: int, **more: Any) -> Run:
-        return self.at(ms, node, "run", do="start", allocation="default/r-0.0", epoch=epoch, attempt=1, **more)
+        return self.at(ms, node, "run", do="start", allocation="default/load0-r.0", epoch=epoch, attempt=1, **more)
 
     def end(self, ms: int, node: str, epoch: int) -> Run:
-        return self.at(ms, node, "run", do="exit", allocation="default/r-0.0", epoch=epoch, exit=EXIT)
+        return self.at(ms, node, "run", do="exit", allocation="default/load0-r.0", epoch=epoch, exit=EXIT)
 
     def stop(self, ms: int, node: str, epoch: int, do: str = "stop") -> Run:
-        return self.at(ms, node, "run", do=do, allocation="default/r-0.0", epoch=epoch)
+        return self.at(ms, node, "run", do=do, allocation="default/load0-r.0", epoch=epoch)
 
     @property
     def trace(self) -> Trace:
@@ -72,7 +72,10 @@ def test_restart_on_a_lost_node_is_no_move_unless_it_runs_beside_the_replacement
 
 def test_next_attempt_replaces_the_copy_that_ran_last_even_if_their_job_was_stopped():
     made = (
-        Run().start(10, "a1", 5).start(20, "a2", 9).at(30, "n1", "job", outcome="stopped", job="default/r-0", index=12)
+        Run()
+        .start(10, "a1", 5)
+        .start(20, "a2", 9)
+        .at(30, "n1", "job", outcome="stopped", job="default/load0-r", index=12)
     )
     made.end(40, "a2", 9).end(900, "a1", 5).start(1000, "a3", 15)
     assert [(older.node, newer.node) for older, newer in relocations(made.trace)] == [("a1", "a2"), ("a1", "a3")]
@@ -119,7 +122,7 @@ def test_copies_may_overlap_only_with_replace_and_after_a_loss(policy, lost_inde
 )
 def test_surplus_copy_must_stop_soon_after_reconnect_unless_a_fault_delays_it(end_ms, isolated, ok):
     run = Run().start(10, "a1", 5, on_disconnect="replace")
-    run.at(50, "n1", "place", do="bind", allocation="default/r-0.0", epoch=9, index=9)
+    run.at(50, "n1", "place", do="bind", allocation="default/load0-r.0", epoch=9, index=9)
     run.at(1_000, "n1", "node", do="register", node="a1", index=12)
     if isolated:
         run.at(1_001, "chaos", "fault", id="f", kind="isolate", target=isolated).at(20_000, "chaos", "heal", id="f")
@@ -132,8 +135,8 @@ def test_surplus_copy_must_stop_soon_after_reconnect_unless_a_fault_delays_it(en
 )
 def test_ready_surplus_copy_may_wait_a_bounded_time_for_its_replacement(ready, end_ms, ok):
     run = Run().start(10, "a1", 5, on_disconnect="replace")
-    run.at(50, "n1", "place", do="bind", allocation="default/r-0.0", epoch=9, index=9)
-    run.at(60, "n1", "status", index=10, reports=[["default/r-0.0", epoch, 1, "running"] for epoch in ready])
+    run.at(50, "n1", "place", do="bind", allocation="default/load0-r.0", epoch=9, index=9)
+    run.at(60, "n1", "status", index=10, reports=[["default/load0-r.0", epoch, 1, "running"] for epoch in ready])
     run.at(1_000, "n1", "node", do="register", node="a1", index=12)
     run.at(end_ms, "n1", "apply", first=1, index=13)
     assert no_orphan(run.trace).ok is ok
@@ -143,7 +146,7 @@ def test_ready_surplus_copy_may_wait_a_bounded_time_for_its_replacement(ready, e
 def test_capacity_freed_by_removing_a_node_is_no_violation():
     def freed(do: str) -> bool | None:
         run = Run().start(10, "a1", 5).at(50, "n1", "node", do=do, node="a1", index=7)
-        run.at(50, "n1", "place", do="release", allocation="default/r-0.0", epoch=5, index=7)
+        run.at(50, "n1", "place", do="release", allocation="default/load0-r.0", epoch=5, index=7)
         return freed_by_exit(run.end(90, "a1", 5).trace).ok
 
     assert [freed(do) for do in ("register", "removed")] == [False, None]
@@ -157,7 +160,7 @@ def test_exit_lost_in_a_kill_is_unknown():
 
 
 def test_adoption_continues_the_same_attempt():
-    trace = Run().start(10, "a1", 5).at(50, "a1", "run", do="adopt", allocation="default/r-0.0", epoch=5).trace
+    trace = Run().start(10, "a1", 5).at(50, "a1", "run", do="adopt", allocation="default/load0-r.0", epoch=5).trace
     assert [len(found) for found in attempts(trace).values()] == [1]
 
 
@@ -168,13 +171,13 @@ def _stopped(run: Run) -> bool | None:
 @pytest.mark.parametrize(
     ("kind", "fields"),
     [
-        ("job", {"do": "stop", "index": 9, "job": "default/r-0", "outcome": "stopped"}),
-        ("job", {"do": "submit", "index": 9, "job": "default/r-0", "outcome": "replaced"}),
-        ("roll", {"index": 9, "job": "default/r-0", "version": 1, "phase": "run", "due_ms": 40}),
-        ("roll", {"index": 9, "job": "default/r-0", "version": 1, "phase": "rolling", "replaced": [0, 2]}),
+        ("job", {"do": "stop", "index": 9, "job": "default/load0-r", "outcome": "stopped"}),
+        ("job", {"do": "submit", "index": 9, "job": "default/load0-r", "outcome": "replaced"}),
+        ("roll", {"index": 9, "job": "default/load0-r", "version": 1, "phase": "run", "due_ms": 40}),
+        ("roll", {"index": 9, "job": "default/load0-r", "version": 1, "phase": "rolling", "replaced": [0, 2]}),
         ("node", {"do": "lost", "index": 9, "node": "a1", "state": "lost"}),
-        ("node", {"do": "marks", "index": 9, "node": "a1", "evicted": ["default/r-0.0"]}),
-        ("place", {"do": "bind", "index": 9, "allocation": "default/r-0.0", "epoch": 9, "node": "a2"}),
+        ("node", {"do": "marks", "index": 9, "node": "a1", "evicted": ["default/load0-r.0"]}),
+        ("place", {"do": "bind", "index": 9, "allocation": "default/load0-r.0", "epoch": 9, "node": "a2"}),
     ],
 )
 def test_committed_change_explains_a_stop(kind, fields):
@@ -184,15 +187,15 @@ def test_committed_change_explains_a_stop(kind, fields):
 @pytest.mark.parametrize(
     ("ms", "kind", "fields"),
     [
-        (50, "job", {"do": "stop", "index": 4, "job": "default/r-0", "outcome": "stopped"}),
+        (50, "job", {"do": "stop", "index": 4, "job": "default/load0-r", "outcome": "stopped"}),
         (50, "job", {"do": "stop", "index": 9, "job": "default/y", "outcome": "stopped"}),
-        (50, "job", {"do": "submit", "index": 9, "job": "default/r-0", "outcome": "unchanged"}),
-        (50, "roll", {"index": 9, "job": "default/r-0", "version": 1, "phase": "run-left-out", "due_ms": 40}),
-        (50, "roll", {"index": 9, "job": "default/r-0", "version": 1, "phase": "rolling", "replaced": [1]}),
+        (50, "job", {"do": "submit", "index": 9, "job": "default/load0-r", "outcome": "unchanged"}),
+        (50, "roll", {"index": 9, "job": "default/load0-r", "version": 1, "phase": "run-left-out", "due_ms": 40}),
+        (50, "roll", {"index": 9, "job": "default/load0-r", "version": 1, "phase": "rolling", "replaced": [1]}),
         (50, "node", {"do": "lost", "index": 9, "node": "a2", "state": "lost"}),
         (50, "node", {"do": "marks", "index": 9, "node": "a1", "taints": ["keep=1:NoExecute"]}),
         (50, "node", {"do": "marks", "index": 9, "node": "a1", "evicted": ["default/y.0"]}),
-        (150, "job", {"do": "stop", "index": 9, "job": "default/r-0", "outcome": "stopped"}),
+        (150, "job", {"do": "stop", "index": 9, "job": "default/load0-r", "outcome": "stopped"}),
     ],
     ids=[
         "older",
@@ -276,7 +279,7 @@ def test_evicted_second_copy_is_an_overlap_but_no_replacement():
 def test_replacement_counts_whichever_copy_the_jobs_stop_ends_first(old_end_ms):
     run = Run().start(0, "a1", 5)
     run.at(100, "client", "fault", id="r-i:a1", kind="isolate", target="a1")
-    run.start(1000, "a2", 9).at(2000, "n1", "job", do="stop", job="default/r-0", index=12, outcome="stopped")
+    run.start(1000, "a2", 9).at(2000, "n1", "job", do="stop", job="default/load0-r", index=12, outcome="stopped")
     for end_ms, node, epoch in sorted([(old_end_ms, "a1", 5), (2100, "a2", 9)]):
         run.end(end_ms, node, epoch)
     assert metrics(run.trace, "r")["replaced"] == 1
@@ -290,15 +293,15 @@ def test_provisional_copy_that_the_jobs_stop_ends_is_a_replacement_only_if_adopt
     run.at(100, "client", "fault", id="r-i:a1", kind="isolate", target="a1")
     run.start(1000, "a2", PROVISIONAL_BASE)
     if is_adopted:
-        run.at(1900, "n1", "merge", do="adopted", allocation="default/r-0.0", epoch=PROVISIONAL_BASE, index=11)
-    run.at(2000, "n1", "job", do="stop", job="default/r-0", index=12, outcome="stopped")
+        run.at(1900, "n1", "merge", do="adopted", allocation="default/load0-r.0", epoch=PROVISIONAL_BASE, index=11)
+    run.at(2000, "n1", "job", do="stop", job="default/load0-r", index=12, outcome="stopped")
     for end_ms, node, epoch in sorted([(old_end_ms, "a1", 5), (2100, "a2", PROVISIONAL_BASE)]):
         run.end(end_ms, node, epoch)
     assert sometimes(run.trace, "r")["replaced"] == is_adopted
 
 
 def test_replayed_stop_of_an_earlier_job_does_not_make_a_second_copy_a_replacement():
-    stop = {"do": "stop", "job": "default/r-0", "index": 2, "outcome": "stopped"}
+    stop = {"do": "stop", "job": "default/load0-r", "index": 2, "outcome": "stopped"}
     run = Run().at(0, "n1", "job", **stop).start(50, "a1", 5)
     run.at(100, "client", "fault", id="r-i:a1", kind="isolate", target="a1")
     run.start(1000, "a2", 9).at(1200, "n2", "job", **stop).end(1400, "a2", 9).end(3000, "a1", 5)
@@ -329,14 +332,14 @@ def test_summary_reports_fencing_node_loss_and_replacement():
         "The lease of a1 expired: it fenced 1 workload to prevent a double run.",
         "Node a1 was declared lost at index 8 by n1, which had not heard from it for 1500 ms.",
         "Node a1 was permanently removed at index 9.",
-        "1 allocation of default/r-0 moved from a1 to a2, at least 590 ms after the old process exited.",
+        "1 allocation of default/load0-r moved from a1 to a2, at least 590 ms after the old process exited.",
     ]
 
 
 @pytest.mark.parametrize(("lost", "fine"), [("a1", True), ("a2", False), ("", False)])
 def test_allocation_is_rebound_only_if_its_live_attempt_is_on_a_lost_node(lost, fine):
     run = Run()
-    place = {"allocation": "default/r-0.0", "job": "default/r-0", "requests": {}, "ports": [], "by": "n1"}
+    place = {"allocation": "default/load0-r.0", "job": "default/load0-r", "requests": {}, "ports": [], "by": "n1"}
     run.at(1, "n1", "place", do="bind", index=5, attempt=1, epoch=5, node="a1", **place)
     if lost:
         run.at(2, "n1", "node", do="lost", index=6, node=lost, state="lost")
@@ -347,7 +350,7 @@ def test_allocation_is_rebound_only_if_its_live_attempt_is_on_a_lost_node(lost, 
 
 def test_the_release_of_an_attempt_on_a_lost_node_does_not_free_its_successor():
     run = Run()
-    place = {"allocation": "default/r-0.0", "job": "default/r-0", "requests": {}, "ports": [], "by": "n1"}
+    place = {"allocation": "default/load0-r.0", "job": "default/load0-r", "requests": {}, "ports": [], "by": "n1"}
     run.at(1, "n1", "place", do="bind", index=5, attempt=1, epoch=5, node="a1", **place)
     run.at(2, "n1", "node", do="lost", index=6, node="a1", state="lost")
     run.at(3, "n1", "place", do="bind", index=7, attempt=2, epoch=7, node="a2", **place)
@@ -447,7 +450,7 @@ def test_over_allocated_gpu_is_found(second: int, fits: bool) -> None:
     run = Run().at(0, "n1", "node", do="register", index=1, node="a1", capacity={"cpu_millicores": 4000})
     for index, share in ((2, 500), (3, second)):
         run.at(
-            index, "n1", "place", do="bind", index=index, allocation=f"default/r-0.{index}", attempt=1, node="a1",
+            index, "n1", "place", do="bind", index=index, allocation=f"default/load0-r.{index}", attempt=1, node="a1",
             gpus={"devices": [0], "thousandths": share},
         )  # fmt: skip
     assert capacity(run.trace).ok is fits

@@ -57,11 +57,11 @@ def test_fault_that_would_begin_after_the_crash_is_rejected():
 def test_deployment_waits_for_a_pull_that_makes_progress(monkeypatch, pull, is_deployed):
     status = AsyncMock()
     status.get.side_effect = lambda *_: Mock(ready=100) if now_s() > 300 else None
-    status.job.return_value.progress = {"default/run-http.0": "the download stalled"}
+    status.job.return_value.progress = {"default/load-http-run.0": "the download stalled"}
     monkeypatch.setattr("chaos.scenario.http_load.StatusReader", lambda _: status)
     cluster = AsyncMock(replicas=["n1"])
     cluster.write.return_value.status, cluster.get.return_value = 200, ""
-    cluster.allocations.return_value = [Allocation("default/run-http.0", "a1", 1, "", "starting", pull=pull)]
+    cluster.allocations.return_value = [Allocation("default/load-http-run.0", "a1", 1, "", "starting", pull=pull)]
     load = HttpLoadGenerator(load_scenario("control-plane-outage", {}).load.http, cluster, cluster, None, "run")
     problem = run_virtually(load.deploy(cluster))
     assert not problem if is_deployed else problem.endswith("the download stalled")

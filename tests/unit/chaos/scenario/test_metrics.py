@@ -67,7 +67,7 @@ def test_two_attempts_that_run_at_once_are_counted_in_milliseconds(tmp_path: Pat
     made = TraceBuilder()
     made.start("a1", "00000001")
     made.start("a2", "00000002")
-    run = {"allocation": "default/r-0.0", "pid": 1, "cgroup": "/"}
+    run = {"allocation": "default/load0-r.0", "pid": 1, "cgroup": "/"}
     start = made.emit("a1", "run", do="start", attempt=1, epoch=1, **run)
     made.ms += 100
     second = made.emit("a2", "run", do="start", attempt=2, epoch=2, **run)
@@ -138,7 +138,7 @@ def test_recovery_waits_for_every_replica_and_lost_node(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(("fate", "lost"), [("conflict", 0), ("unmerged", 0), ("forgotten", 1)])
 def test_provisional_write_is_lost_only_if_its_merge_has_no_decision(tmp_path: Path, fate: str, lost: int) -> None:
-    made, fork, job = run_of(), {"origin": "n1/store", "base": 10}, "default/c1-0"
+    made, fork, job = run_of(), {"origin": "n1/store", "base": 10}, "default/load0-c1"
     made.emit("n1", "provisional", do="fork", **fork)
     made.emit("n1", "provisional", do="edit", job=job, request_id="c1.p", **fork)
     made.emit("client", "op", ph="invoke", op="submit", id="c1.p", key=job)

@@ -4,7 +4,8 @@ import assert from 'node:assert/strict';
 
 import { api } from '../../../../skerry/dashboard/assets/api.js';
 import { chart } from '../../../../skerry/dashboard/assets/chart.js';
-import { describeLink, effectOn, injected } from '../../../../skerry/dashboard/assets/effects.js';
+import { describeLink, effectOn } from '../../../../chaos/report/picture/effects.js';
+import { injected } from '../../../../skerry/dashboard/assets/effects.js';
 import { nodeState } from '../../../../skerry/dashboard/assets/topology.js';
 
 const running = (id) => ({ id, process: 'running' });

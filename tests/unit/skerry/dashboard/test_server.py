@@ -100,6 +100,7 @@ async def test_a_dashboard_without_the_bootstrap_token_only_forwards_to_the_api(
     make_run(tmp_path / "runs" / "x")
     cluster.token = "skerry_7_issued"
     allowed = {"", "assets", "state", "ring", "nodes", "pools", "sites", "scheduler", "jobs", "applications", "routes"}
+    allowed.add("chaos")  # the picture's static files
     for route in client.app.router.routes():
         path = path_of(route)
         if path.removeprefix("/api").split("/")[1] not in allowed:
@@ -241,7 +242,8 @@ async def test_browsers_share_one_poll(client, cluster, monkeypatch):
     monkeypatch.setattr(monitor, "FRESH_S", 600.0)
     await asyncio.gather(*(call(client, "state") for _ in range(10)))
     assert [(replica, path) for replica, path, _ in cluster.requests] == [
-        (replica, "/v1/status?digest=false") for replica in cluster.replicas
+        *((replica, "/v1/status?digest=false") for replica in cluster.replicas),
+        ("n1", "/v1/nodes/a1?stale=true&limit=200"),
     ]
 
 

@@ -30,8 +30,8 @@ def cluster(tmp_path, monkeypatch):
 
 
 def test_only_generated_names_count_as_load():
-    generated = ("default/skerry-load-0a1b2c-31", "shop/c0a1b2c3d-0-web", "default/c0a1b2c3d-http")
-    own = ("default/load-balancer", "default/load-test-1", "default/cache-0", "skerry-load-0a1b2c-1/web")
+    generated = ("default/load31-a1b2c", "shop/load0-web-b2c3d", "default/load-http-b2c3d")
+    own = ("default/load-balancer", "default/load-test-1", "default/cache-0", "load1-a1b2c/web")
     numbered = ("default/load-202612-01-orders", "default/load-100000-1", "default/c00012345-1-db")
     assert [job for job in (*generated, *own, *numbered) if is_load_job(job)] == list(generated)
 
@@ -39,7 +39,7 @@ def test_only_generated_names_count_as_load():
 async def test_page_is_filled_with_other_jobs_within_a_limit():
     names = [
         "default/api",
-        *(f"default/skerry-load-0a1b2c-{number}" for number in range(5)),
+        *(f"default/load{number}-a1b2c" for number in range(5)),
         "default/web",
         "default/x",
         "d/y",

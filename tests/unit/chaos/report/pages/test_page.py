@@ -7,6 +7,7 @@ import html
 import re
 from html.parser import HTMLParser
 from pathlib import Path
+from urllib.parse import unquote
 
 import msgspec
 import pytest
@@ -72,8 +73,9 @@ def test_nothing_in_a_trace_becomes_markup():
 
 
 def test_page_makes_no_requests_and_its_policy_forbids_them(page):
-    assert not re.search(r"https?://|//[a-z]+\.|@import|url\(", page)
-    assert not [name for name, source in _modules(page).items() if re.search(r"https?://|fetch\(", source)]
+    assert not re.search(r"https?://|//[a-z]+\.|@import|url\(", re.sub(r'"data:text/javascript.*"', "", page))
+    request = re.compile(r"https?://(?!www\.w3\.org/2000/svg')|fetch\(")
+    assert not [name for name, source in _modules(page).items() if request.search(source)]
     values = [value for name, value in Outline(page).attributes if name in ("src", "href", "action")]
     assert values == ["data:,"]
     policy = html.unescape(page.split('Content-Security-Policy" content="')[1].split('"')[0])
@@ -85,7 +87,7 @@ def test_page_makes_no_requests_and_its_policy_forbids_them(page):
 def _modules(page: str) -> dict[str, str]:
     """Return the source of each module in the page, by its name."""
     import_map = msgspec.json.decode(page.split('<script type="importmap">')[1].split("</script>")[0])
-    return {name: base64.b64decode(url.split(",")[1]).decode() for name, url in import_map["imports"].items()}
+    return {name: unquote(url.partition(",")[2]) for name, url in import_map["imports"].items()}
 
 
 def test_page_contains_every_module_that_is_imported(page):
@@ -104,7 +106,7 @@ def test_the_policy_names_exactly_the_style_and_the_scripts_of_the_page(page):
 
 
 def test_no_script_writes_markup():
-    for file in (Path(page_module.__file__).parent / "assets").glob("*.js"):
+    for file in Path(page_module.__file__).parents[1].rglob("*.js"):
         script = file.read_text()
         for forbidden in ("innerHTML", "outerHTML", "insertAdjacentHTML", "document.write", "eval(", "new Function"):
             assert forbidden not in script, f"{file.name} uses {forbidden}"

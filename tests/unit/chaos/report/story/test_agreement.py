@@ -55,8 +55,8 @@ def test_recovery_that_no_write_observed_is_told_as_a_range() -> None:
 def test_neither_an_evicted_second_copy_nor_a_later_restart_is_a_replacement() -> None:
     made = loaded()
     for node, epoch, since_ms, until_ms in (("a1", 5, 200, 4000), ("a2", 6, 1000, 2000), ("a1", 7, 5000, 6000)):
-        made.at(since_ms, node, "run", do="start", allocation="default/r-0.0", epoch=epoch)
-        made.at(until_ms, node, "run", do="exit", allocation="default/r-0.0", epoch=epoch)
+        made.at(since_ms, node, "run", do="start", allocation="default/load0-r.0", epoch=epoch)
+        made.at(until_ms, node, "run", do="exit", allocation="default/load0-r.0", epoch=epoch)
     assert "kept running on a1, but got a second copy on a2" in story(made)
     assert " moved " not in story(made)
     measured = metrics(made.trace(), "r")
@@ -95,7 +95,7 @@ def double_runs(*, is_provisional: bool) -> SyntheticRun:
         (1, "a3", 5, 200, 9000),
         (1, "a2", PROVISIONAL_BASE + 1 if is_provisional else 7, 1000, 5000),
     ):
-        attempt = {"allocation": f"default/r-0.{ordinal}", "epoch": epoch}
+        attempt = {"allocation": f"default/load0-r.{ordinal}", "epoch": epoch}
         made.at(since_ms, node, "run", do="start", on_disconnect="replace", **attempt)
         made.at(until_ms, node, "run", do="exit", **attempt)
     return made

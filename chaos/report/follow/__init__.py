@@ -1,0 +1,1 @@
+"""Follow one write, allocation or node through a trace. `lives` is the entry point."""
