@@ -56,9 +56,8 @@ def main(rounds: int) -> None:
         with chromium() as browser:
             asyncio.run(_open(browser, files[0]))  # the first tab also pays for starting the browser
             measured = [[asyncio.run(_open(browser, file)) for file in files] for _ in range(rounds)]
-        print(
-            "| Events | File | Open, median (range) | Frame, median | Slowest jump |\n| ---: | ---: | ---: | ---: | ---: |"
-        )
+        print("| Events | File | Open, median (range) | Frame, median | Slowest jump |")
+        print("| ---: | ---: | ---: | ---: | ---: |")
         medians = []
         for size, file, samples in zip(SIZES, files, zip(*measured, strict=True), strict=True):
             opened, frames, jumps = zip(*samples, strict=True)
