@@ -6,6 +6,7 @@ They count CPU and the quota of allocations, which are what simulated jobs compe
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from ipaddress import ip_network
 from typing import Final
 
 from chaos.simulation.fuzz.oracles.timeline import CPU, Attempt, Cause, ClusterModel, File, Job, changed_fields
@@ -76,6 +77,8 @@ class Places:
         self._without_quota: set[Attempt] = set()
         """The vacated places whose quota is no longer held."""
         self._lost: set[str] = set()
+        self._addresses: dict[str, int] = {}
+        """By node, how many workloads its subnet has room for."""
         self._closed: dict[str, bool] = {}
         """By node, whether it is lost, cordoned or draining."""
         self._taken: dict[str, tuple[float, str]] = {}
@@ -89,6 +92,8 @@ class Places:
                 yield problem
         if event.k == "node":
             self._closed[event.text("node")] = event.text("state") != "ready"
+            if subnet := event.text("subnet"):  # less the network's, the gateway's and the broadcast address
+                self._addresses[event.text("node")] = ip_network(subnet).num_addresses - 3
             if event.text("do") == "lost":
                 self._lost.add(event.text("node"))
             elif event.text("do") == "register":
@@ -157,12 +162,15 @@ class Places:
             return
         held_millicores = sum(one.millicores for one in self.vacated.values() if one.node == node and _is_held(one))
         is_quota_held = self._spare_quota(job.namespace) <= 0
+        with_address = sum(one.node == node for one in (*model.live, *filter(_is_held, self.vacated.values())))
+        is_address_held = with_address >= self._addresses.get(node, float("inf"))
         for place in self.vacated.values():
             # What a higher priority has taken is gone. Capacity that is freed later is not the inherited place.
             took_cpu = place.node == node and _free_millicores(model, node) - millicores < held_millicores
             took_quota = place.job.namespace == job.namespace and is_quota_held
             took_other = place.node == node and bool(_exclusive_resources(place.bind) & _exclusive_resources(bind))
-            if place.job.priority < job.priority and (took_cpu or took_quota or took_other):
+            took_address = place.node == node and is_address_held
+            if place.job.priority < job.priority and (took_cpu or took_quota or took_other or took_address):
                 self._forfeited.add(place)
         lower = [place for place in self._with_quota(job.namespace) if place.job.priority < job.priority]
         if is_quota_held and lower:  # any of them may have lost its quota, but only one has

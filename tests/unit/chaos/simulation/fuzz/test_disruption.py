@@ -206,6 +206,19 @@ def test_place_is_forfeited_once_a_higher_priority_has_taken_a_part_of_it(resour
     assert ("took its CPU" in run.problems()) == (not resource)
 
 
+@pytest.mark.parametrize("subnet", ["10.0.0.0/30", "10.0.0.0/24"])
+def test_place_is_forfeited_once_a_higher_priority_has_taken_the_last_address(subnet):
+    run = Run()
+    run.commit("node", do="register", node="a1", state="ready", capacity={"cpu_millicores": 1000}, subnet=subnet)
+    run.submit("urgent", priority=1)
+    run.submit("queued")
+    run.submit("web", **UPDATE)
+    run.stop(run.web)
+    run.commit("place", do="bind", node="a1", job="default/urgent", allocation="default/urgent.0", epoch=run.index + 1)
+    run.place("queued", "a1")
+    assert ("took its CPU" in run.problems()) == subnet.endswith("/24")
+
+
 @pytest.mark.parametrize("was_taken", [True, False])
 def test_forfeited_place_passes_to_the_allocation_of_the_job_that_returns_last(was_taken):
     run = Run(replicas=2)
