@@ -26,3 +26,9 @@ def belongs_to_run(id: str, run: str) -> bool:
 def is_load_job(job: str) -> bool:
     """Return whether a job ID is one that a load generator chooses."""
     return _LOAD_JOB.fullmatch(job) is not None
+
+
+def without_tag(allocation: str) -> str:
+    """Return the name that the picture gives to an allocation of a load, such as ``load4.0``, or else ""."""
+    job, _, ordinal = allocation.rpartition(".")
+    return f"{job.partition('/')[2].rpartition('-')[0]}.{ordinal}" if is_load_job(job) else ""

@@ -162,6 +162,8 @@ class LeaseTable:
         self.is_outage = False
         """Whether the last check found a storm, or all nodes silent."""
         self._reconnect_until_ns = elected_ns - timing.reconnect_ns
+        self._first_back = ""
+        """The node whose return from an outage began the wait until then."""
 
     def __len__(self) -> int:
         return len(self._entries)
@@ -229,18 +231,18 @@ class LeaseTable:
 
     def _touch(self, entry: _Entry, now_ns: int) -> None:
         if self.is_outage and now_ns - entry.seen_ns >= self.timing.lease_ns // 2:
-            self._await_reconnects(now_ns)
+            self._await_reconnects(entry.holder.node, now_ns)
         entry.seen_ns = max(entry.seen_ns, now_ns)
         entry.duration_ns, entry.excused_ns = self.timing.lease_ns, 0
         self._entries.move_to_end(entry.holder.node)
 
-    def _await_reconnects(self, now_ns: int) -> None:
+    def _await_reconnects(self, node: str, now_ns: int) -> None:
         """Give the other nodes time to follow the first one that returns from an outage.
 
         The waits are spaced out, so that a node with a bad link cannot keep a dead one from being declared lost.
         """
         if now_ns >= self._reconnect_until_ns + self.timing.reconnect_ns:
-            self._reconnect_until_ns = now_ns + self.timing.reconnect_ns
+            self._reconnect_until_ns, self._first_back = now_ns + self.timing.reconnect_ns, node
 
     # -- losses ------------------------------------------------------------------------------------
 
@@ -275,7 +277,10 @@ class LeaseTable:
         if due and paused:
             return ExpiryCheck((), paused, now_ns + PAUSED_POLL_NS)
         if due and now_ns < self._reconnect_until_ns:
-            why = "many nodes had been silent, and when the first came back, the others got time to follow"
+            wait_s = self.timing.reconnect_ns / 1e9
+            why = (
+                f"many nodes had been silent at once, and the others got {wait_s:g} s to follow {self._first_back} back"
+            )
             return ExpiryCheck((), "", min(self._reconnect_until_ns, now_ns + PAUSED_POLL_NS), why)
         if due and all_silent and self._has_undecided_node(last_heard, len(due), now_ns):
             # Declare them lost together: the cause is probably the network, and their work has nowhere to go.

@@ -35,7 +35,7 @@ def allocation_lives(trace: Trace) -> dict[str, Life]:
 def _placements(trace: Trace, allocation: str, causes: list[Step]) -> tuple[list[Step], str]:
     own_waits = trace.derive(waits).get(allocation, [])
     submissions = (wait.began for wait in own_waits if wait.began.k in ("job", "roll"))
-    steps = [Step(event, "Its job asked for it.") for event in submissions]
+    steps = [Step(event, "It became pending, because its job was submitted or due.") for event in submissions]
     began = {wait.ended: wait.began for wait in own_waits}
     previous, outcome = None, ""
     for placement in trace.derive(placements).get(allocation, ()):
@@ -51,12 +51,30 @@ def _placements(trace: Trace, allocation: str, causes: list[Step]) -> tuple[list
             outcome = f"moved from {previous.bind.text('node')} to {node}, because {_cause(previous, bind, causes)}"
             text = f"It {outcome}. {text}"
         steps += [Step(bind, text), *_absences(trace, placement)]
-        if placement.release is not None:
-            steps.append(
-                Step(placement.release, f"The log recorded its end on {node} ({placement.release.text('why')}).")
-            )
+        steps += [Step(placement.release, _describe_release(trace, placement.release))] if placement.release else []
         previous = placement
     return steps, outcome
+
+
+def _describe_release(trace: Trace, release: Event) -> str:
+    node, epoch = release.text("node"), release.number("epoch")
+    text = f"The log recorded the end of its {_copy(epoch)} on {node} ({_why_released(release)})."
+    has_run = (release.text("allocation"), node, epoch) in trace.derive(_started)
+    return text if has_run or not trace.is_complete(node) else f"{text} That copy had never started."
+
+
+def _started(trace: Trace) -> set[tuple[str, str, int]]:
+    starts = (event for event in trace.kind("run") if event.text("do") in ("start", "adopt"))
+    return {(event.text("allocation"), event.n, event.number("epoch")) for event in starts}
+
+
+def _copy(epoch: int) -> str:
+    return "provisional copy" if is_provisional(epoch) else "committed copy"
+
+
+def _why_released(release: Event) -> str:
+    """The trace has ``STATE: REASON``, which are often the same word."""
+    return ": ".join(dict.fromkeys(release.text("why").split(": ")))
 
 
 def _why_there(bind: Event) -> str:
@@ -76,7 +94,7 @@ def _cause(previous: Placement, bind: Event, causes: list[Step]) -> str:
         return "a merge kept its provisional copy"
     found = [cause for cause in causes if previous.bind.hlc < cause.event.hlc <= bind.hlc]
     if (given_up := previous.given_up) is not None and given_up.k == "place" and given_up.hlc <= bind.hlc:
-        found.append(Step(given_up, f"its attempt there ended ({given_up.text('why')})"))
+        found.append(Step(given_up, f"its attempt there ended ({_why_released(given_up)})"))
     lost = [event for event, returned in previous.absences if returned is None or bind.hlc < returned.hlc]
     found += [Step(event, f"{event.text('node')} was declared lost") for event in lost if event.hlc <= bind.hlc]
     return min(found, key=lambda cause: cause.event.hlc).text if found else "of something that the trace does not show"
@@ -121,7 +139,7 @@ def _decisions(trace: Trace) -> Iterator[tuple[str, Step]]:
         yield event.text("allocation"), Step(event, text)
     for event in trace.derive(merge_decisions):
         if event.has("allocation"):
-            text = f"The merge {event.text('do')} its copy on {event.text('node')}: {event.text('why')}."
+            text = f"The merge {event.text('do')} its provisional copy on {event.text('node')}: {event.text('why')}."
             yield event.text("allocation"), Step(event, text)
 
 

@@ -13,6 +13,7 @@ from chaos.report.follow.life import Life
 from chaos.report.follow.nodes import node_lives
 from chaos.report.follow.writes import WriteFollower
 from chaos.trace.events import Trace
+from chaos.trace.load_jobs import without_tag
 from chaos.trace.provisional import is_provisional_ack
 from chaos.trace.writes import Write, measured_writes
 
@@ -42,6 +43,10 @@ def find_life(trace: Trace, name: str) -> Life | None:
     allocations = trace.derive(allocation_lives)
     if life := allocations.get(name) or allocations.get(f"default/{name}"):
         return life
+    # The picture leaves out the tag of a load's jobs.
+    tagged = [life for id, life in allocations.items() if without_tag(id) == name]
+    if tagged:
+        return tagged[-1]
     writes = trace.derive(WriteFollower)
     return writes.life(name) if name in writes else None
 

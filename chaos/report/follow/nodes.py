@@ -8,7 +8,9 @@ from chaos.checkers.scheduler.shards import owner_changes
 from chaos.report.follow.life import Life, Step, life_of
 from chaos.report.story.nodes import describe_loss
 from chaos.report.story.shards import owner_moves
+from chaos.report.story.votes import failed_campaigns
 from chaos.trace.events import Event, Trace
+from chaos.trace.facts import Votes
 from chaos.trace.faults import known_faults
 from chaos.trace.members import target_name
 from chaos.trace.nodes import node_changes
@@ -20,7 +22,14 @@ def node_lives(trace: Trace) -> dict[str, Life]:
     """Return the life of each node and replica."""
     nodes = dict.fromkeys(event.text("node") for event in trace.derive(node_changes))
     steps: dict[str, list[Step]] = {name: [] for name in (*trace.voters, *nodes)}
-    for name, step in (*_faults(trace), *_membership(trace), *_shards(trace), *_roles(trace), *_sessions(trace)):
+    for name, step in (
+        *_faults(trace),
+        *_membership(trace),
+        *_shards(trace),
+        *_roles(trace),
+        *_campaigns(trace),
+        *_sessions(trace),
+    ):
         if name in steps:
             steps[name].append(step)
     return {name: life_of("node", name, own) for name, own in steps.items()}
@@ -71,6 +80,21 @@ def _roles(trace: Trace) -> Iterator[tuple[str, Step]]:
         if last.get((event.n, event.inc)) != role:
             last[event.n, event.inc] = role
             yield event.n, Step(event, f"{event.n} became {role[0]} in term {role[1]}: {event.text('why')}.")
+
+
+def _campaigns(trace: Trace) -> Iterator[tuple[str, Step]]:
+    """Yield the story's sentences about failed campaigns, and the first refusal by each voter in a term."""
+    sends = {event.ref: event for event in trace.kind("send", "drop", "role")}
+    for told in failed_campaigns(trace):
+        candidate = next((fact.candidate for fact in told.facts if isinstance(fact, Votes)), "")
+        if first := next(filter(None, map(sends.get, told.sentence.refs)), None):
+            yield candidate, Step(first, told.sentence.text)
+    replies = (event for event in trace.kind("recv") if event.text("type") == "vote-reply" and not event.get("granted"))
+    for event in {
+        (reply.n, reply.text("fr"), reply.number("term")): reply for reply in reversed(list(replies))
+    }.values():
+        vote = "pre-vote" if event.get("pre") else "vote"
+        yield event.n, Step(event, f"{event.text('fr')}, in term {event.number('term')}, refused {event.n} its {vote}.")
 
 
 def _sessions(trace: Trace) -> Iterator[tuple[str, Step]]:

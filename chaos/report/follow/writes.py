@@ -14,6 +14,13 @@ from chaos.trace.sentence import join_names
 from chaos.trace.writes import WRITES
 
 NOT_IN_A_LOG = "the trace does not show it in any log"
+_DECISIONS = {
+    "applied": "applied it",
+    "duplicate": "found it committed already",
+    "unchanged": "found the same change in force",
+    "conflict": "discarded it in a conflict",
+    "rejected": "rejected it",
+}
 
 
 class WriteFollower:
@@ -173,7 +180,7 @@ def _describe(event: Event, *, is_first: bool) -> str:
 
 
 def _decision(merge: Event) -> str:
-    return "applied it" if merge.text("do") == "applied" else "dropped it"
+    return _DECISIONS.get(merge.text("do"), "decided on it")
 
 
 def _outcome(events: Sequence[Event], fates: Sequence[str]) -> str:

@@ -35,6 +35,7 @@ const TROUBLES = ['candidate', 'pre-candidate', 'cordoned', 'draining', 'disconn
  * @typedef {object} Options
  * @property {{id?: string, from?: string, to?: string, allocation?: string} | null} selected
  * @property {(target: object, byKeyboard?: boolean) => void} select Called with what the user has clicked.
+ * @property {boolean} [hasFixedLinks] Whether links are only shown, and cannot be selected.
  * @property {string[]} [focus] If given, all other replicas, nodes and allocations are dimmed.
  * @property {(id: string) => any[]} [notes] Returns up to two rows of shapes to draw beside a replica.
  * @property {any} [legend] More entries for the legend.
@@ -65,7 +66,9 @@ export const shardColour = (state, id) =>
  * @param {Options} options
  */
 export function picture(state, options) {
-  const pick = picker(options.selected, options.select);
+  const selectable = picker(options.selected, options.select);
+  const pick = (target, label) =>
+    target.from && options.hasFixedLinks ? { role: 'img', 'aria-label': label } : selectable(target, label);
   const down = Object.fromEntries([...state.replicas, ...state.nodes].map(({ id, process }) => [id, halted(process)]));
   const ids = state.replicas.map((replica) => replica.id);
   const routes = shownRoutes(state, ids, options.selected);

@@ -80,7 +80,7 @@ def _heal(heal: Event, group: list[DescribedFault]) -> TimedSentence:
         # A flapping link carries traffic between its cuts, which these counts leave out.
         text += "; during the cuts" if any(fault.flaps for fault in group) else "; meanwhile"
         text += f" {format_bytes(crossed) if crossed else 'no bytes'} had crossed"
-        text += " the control links" if any(fault.on_agents for fault in group) else ""
+        text += " the control links that were cut" if any(fault.on_agents for fault in group) else ""
         text += f" and {format_bytes(discarded)} had been discarded" if discarded else ""
     refs = [heal, *(fault.began for fault in group), *(cut.heal for cut in cuts if cut.heal is not None)]
     # The rank puts the heal before other sentences at the same time, such as the resulting state of the network.

@@ -56,7 +56,7 @@ async def seconds(page: Page) -> float:
 
 async def test_keys_step_through_the_story_and_the_picture_follows(page, run):
     await visit(page, run)
-    await press(page, "Play it back")
+    await type_key(page, "g")
     assert await page.locator("#picture .side").count() == 0
     old = await page.get_attribute("[data-role=leader]", "data-id")
     for _ in range(await page.locator("#steps li").count()):
@@ -75,7 +75,11 @@ async def test_keys_step_through_the_story_and_the_picture_follows(page, run):
 
 
 async def test_play_moves_time_and_messages_until_it_is_paused(page, run):
-    await visit(page, run, "#play=5")
+    await visit(page, run)
+    await press(page, "Play it back")
+    await press(page, "Pause")
+    await page.evaluate("location.hash = '#play=5'")
+    await wait_for_script(page, "parseFloat(document.getElementById('position-time').value) === 5")
     await type_key(page, " ")
     await wait_for_script(page, "parseFloat(document.getElementById('position-time').value) > 5.3")
     await page.wait_for_selector("#flights .lost", state="attached")

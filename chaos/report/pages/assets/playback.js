@@ -82,12 +82,19 @@ export class Playback {
     Object.assign($('position'), { min: this.start, max: run.end });
     $('position').oninput = () => this.seek($('position').valueAsNumber);
     $('play').onclick = () => this.toggle();
-    $('step-back').onclick = () => this.stepBy(-1);
-    $('step-on').onclick = () => this.stepBy(1);
+    const step = (direction) => (click) => {
+      this.stepBy(direction);
+      if (click.pointerType) $('playback').focus({ preventScroll: true }); // so that Space plays, and does not step again
+    };
+    $('step-back').onclick = step(-1);
+    $('step-on').onclick = step(1);
     $('unfollow').onclick = () => timeline.follow.select(null);
     $('playback-link').onclick = () => timeline.address.share($('playback-link'));
     $('playback-timeline').onclick = () => this.#toTimeline();
-    $('to-playback').onclick = () => this.open();
+    $('to-playback').onclick = () => {
+      this.open();
+      if (!this.isPlaying && !prefersStill()) this.play();
+    };
     $('play-cursor').onclick = () => this.open(timeline.state.cursor);
   }
 
@@ -194,7 +201,10 @@ export class Playback {
     const { life } = follow;
     const selected = life && (life.kind === 'allocation' ? { allocation: life.id } : { id: life.id });
     const before = chipPlaces();
-    patch($('picture'), picture(state, { selected, select, focus: follow.focus(state), notes: notesAt(run, us) }));
+    patch(
+      $('picture'),
+      picture(state, { selected, select, hasFixedLinks: true, focus: follow.focus(state), notes: notesAt(run, us) }),
+    );
     if (!prefersStill()) moveChips(before);
     drawFlights(flightsAt(run, us, rateAt(this.times, Math.floor(us)), life), prefersStill());
 
@@ -234,8 +244,8 @@ export class Playback {
  */
 function storySteps(run, start) {
   const exact = ({ x, refs }) => Math.max(x, ...refs.map((e) => run.x[e]).filter((us) => us < x + 1000));
-  const timed = run.story.filter((line) => line.timed || line.tone === 'bad');
-  return timed.map((line) => ({ x: Math.max(start, exact(line)), text: line.text })).sort((a, b) => a.x - b.x);
+  const timed = run.story.filter((line) => (line.timed || line.tone === 'bad') && line.x >= start);
+  return timed.map((line) => ({ x: exact(line), text: line.text })).sort((a, b) => a.x - b.x);
 }
 
 /** Return where each allocation is drawn: its chips, each with its rectangle and the node that it is on. */

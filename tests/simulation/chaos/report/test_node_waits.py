@@ -60,7 +60,7 @@ def test_isolated_node_is_lost_after_its_lease_and_its_grace_period(tmp_path: Pa
 def test_loss_after_an_election_names_the_wait_for_other_nodes(tmp_path: Path) -> None:
     story = _story(tmp_path, SPLIT, 24, replicas=5)
     (delay,) = (what for what in _parts_s(story) if what.startswith("more because"))
-    assert "the others got time to follow" in delay
+    assert "the others got 15 s to follow a" in delay
     assert any("from the election of" in text for text in story)
     assert sum("held back declaring nodes lost" in text for text in story) == 1
 

@@ -141,7 +141,20 @@ def test_allocation_tells_its_move_with_the_cause_and_the_choice(fenced: Run) ->
     assert "a1 was declared lost after" in told
     assert "It moved from a1 to a2, because a1 was declared lost." in told
     assert "Why a2: the only node that could take it." in told
+    assert story_of(trace, f"load0.{moved[-1]}") == told
     assert find_life(trace, "nothing") is None
+
+
+def test_each_placement_of_one_plan_has_its_own_reason(fenced: Run) -> None:
+    binds = [
+        event for event in fenced[0].kind("place") if event.text("do") == "bind" and "scored" in event.text("chosen")
+    ]
+    assert len({event.text("node") for event in binds}) == 2
+    assert all(f"({event.text('node')} scored" in event.text("chosen") for event in binds)
+
+
+def test_replica_tells_why_it_did_not_win(fenced: Run) -> None:
+    assert "did not get a majority" in story_of(fenced[0], "n1")
 
 
 def test_node_tells_its_own_life(fenced: Run) -> None:
