@@ -138,6 +138,9 @@ def _is_incomplete(store: StateStore, job: JobRecord, rows: list[int], pending: 
         return False
     if not any(map(store.is_holding, rows)) and not store.placeholders.has(job):
         return False  # it takes up nothing
+    # A service that is scaled up has lost no member. It keeps serving while the added members wait, as in an update.
+    if rows and job.spec.workload.kind == "service" and all(job.newest_row(ordinal) == NONE for ordinal in pending):
+        return False
     # A wait for victims or for a backoff ends by itself.
     if any(holder.stored is job for holder, _ in store.precedence.nominations()):
         return False

@@ -792,6 +792,18 @@ def test_recreate_keeps_its_shared_places_while_the_next_update_waits() -> None:
     assert finish(world) == ["web.0"]
 
 
+@pytest.mark.parametrize("sizes", [[6], [4, 2, 6]])
+def test_gang_keeps_running_when_it_is_scaled_beyond_what_fits(sizes: list[int]) -> None:
+    world = two_nodes(spec(cpu=400, replicas=2, gang=True))
+    for replicas in sizes:
+        assert not world.submit(spec(cpu=400, replicas=replicas, gang=True)).code
+        finish(world)
+    assert live(world, "web") == 2
+    world.register("a3", cpu=1000)
+    finish(world)
+    assert live(world, "web") == 6
+
+
 def test_quota_is_reserved_for_the_added_member_of_a_recreated_gang() -> None:
     world = two_nodes(spec(cpu=400, **KINDS["gang-recreate"]), quota=900)
     world.submit(spec(cpu=300, **KINDS["gang-recreate"] | {"replicas": 3}))
