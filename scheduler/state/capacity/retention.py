@@ -276,9 +276,12 @@ class Retention:
             placeholders.remove(before)
             place, count, before = places.plus(place, before.place), min(count, before.count), None
         had = useful = NOTHING if before is None else before.place
+        offered = places.plus(had, place)
         for revision in self._sharing_revisions(job):
             if had or slot == NONE or self.suits(revision, slot):
-                useful = places.union(useful, self._shared_part(revision, slot, places.plus(had, place)))
+                useful = places.union(useful, self._shared_part(revision, slot, offered))
+            if useful == offered:
+                break  # finding the earlier revisions takes a pass over the whole job
         wanted = places.minus(useful, had)
         if COPY in wanted and placeholders.ledger.is_repelled(job, slot):
             wanted = places.without(wanted, COPY)  # the neighbour must be able to restart
@@ -291,15 +294,17 @@ class Retention:
         if slot in self._holds.on:
             self._nodes.altered[slot] = None
 
-    def _sharing_revisions(self, job: JobRecord) -> list[JobRecord]:
-        """Return the records of the revisions for which the job keeps shared places: its newest, and those promised."""
+    def _sharing_revisions(self, job: JobRecord) -> Iterator[JobRecord]:
+        """Yield the records of the revisions for which the job keeps shared places: its newest, then those promised."""
+        yield job
         if not job.rollout.is_active:
-            return [job]
+            return
         key = job.number, job.version
         if key not in self._promised:
             revisions = np.unique(self._revisions.of_many(job, self._promised_ordinals(job)))
             self._promised[key] = revisions[revisions < job.revision_start].tolist()
-        return [job, *(self._jobs.revision_record(job, revision) for revision in self._promised[key])]
+        for revision in self._promised[key]:
+            yield self._jobs.revision_record(job, revision)
 
     def _promised_ordinals(self, job: JobRecord) -> Int64s:
         """Return the replicas that have yet to be placed with the revision which an update gave them."""
