@@ -254,20 +254,24 @@ def _survives_with_broken_links(
     links = {row.id: [route.to for route in row.routes if route.direct] for row in rows if row.role != UNREACHABLE}
     relays = {row.id for row in rows if row.topology != "star"}
 
-    def leads_quorum(start: str, failed: Collection[str]) -> bool:
+    def leads_quorum(start: str, failed: Collection[str], granting: Collection[str]) -> bool:
         reached = [start]
         for node in reached:
             if node == start or node in relays:
                 neighbours = (peer for peer in links[node] if node in links.get(peer, ()))
                 reached += [peer for peer in neighbours if peer not in failed and peer not in reached]
-        return _spare_voters(voter_sets, [node for node in reached if node in following]) >= 0
+        return _spare_voters(voter_sets, [node for node in reached if node in granting]) >= 0
 
-    # An observer may reach a majority, but cannot lead it.
-    candidates = [node for node in following if any(node in voters for voters in voter_sets)]
+    def elects_leader(failed: Collection[str]) -> bool:
+        # A voter that cannot win may have the longest log, and then votes for no other. So its vote does not count.
+        granting = [node for node in following if node not in failed]
+        while len(able := [node for node in granting if leads_quorum(node, failed, granting)]) < len(granting):
+            granting = able
+        return bool(granting)
+
     for count in range(1, limit + 1):
-        for failed in combinations(links, count):
-            if not any(leads_quorum(start, failed) for start in candidates if start not in failed):
-                return count - 1
+        if not all(map(elects_leader, combinations(links, count))):
+            return count - 1
     return limit
 
 

@@ -138,7 +138,8 @@ def test_impaired_replica_raises_an_alert(third: ReplicaStatus, expected: list[s
 
 @pytest.mark.parametrize(
     ("count", "broken", "survives"),
-    [(3, [], 1), (3, ["n2~n3"], 0), (5, ["n2~n3"], 2), (5, ["n2~n3", "n2~n4"], 1)],
+    # With n2~n3 and one more voter, only that one reaches a majority. It is not elected if its log is shorter.
+    [(3, [], 1), (3, ["n2~n3"], 0), (5, [], 2), (5, ["n2~n3"], 1), (5, ["n2~n3", "n2~n4"], 1)],
 )
 def test_remaining_voters_must_reach_each_other(count: int, broken: list[str], survives: int) -> None:
     names = [f"n{number + 1}" for number in range(count)]
