@@ -26,6 +26,7 @@ from chaos.backends.protocols import ApiResponse, LiveBackend
 from chaos.errors import ResponseInvalid, SelectorUnresolved
 from chaos.faults.steps import Step
 from chaos.trace.events import FLUSH_MS
+from chaos.trace.load_jobs import is_load_job
 from cluster.auth import ISSUED_PREFIX
 from cluster.errors import SkerryError
 from cluster.http.problems import PROBLEM_TYPE, problem_of
@@ -65,7 +66,6 @@ from skerry.dashboard.workloads import (
     JobWithSides,
     UsageSample,
     application_jobs,
-    is_load_job,
     job_file,
     list_jobs,
     select_events,

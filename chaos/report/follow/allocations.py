@@ -9,9 +9,11 @@ from chaos.report.story.nodes import describe_loss
 from chaos.report.story.workloads import EXIT_REASONS, describe_exit
 from chaos.trace.attempts import first_hand_events
 from chaos.trace.events import Event, Trace
-from chaos.trace.placements import Placement, first_applied, placements, waits
+from chaos.trace.migrations import is_paused
+from chaos.trace.placements import Placement, first_applied, homes, placements, waits
 from chaos.trace.provisional import fork_events, merge_decisions
 from chaos.trace.sentence import elapsed
+from scheduler.model.migration import Phase
 from scheduler.model.provisional import is_provisional
 
 
@@ -38,26 +40,35 @@ def _placements(trace: Trace, allocation: str, causes: list[Step]) -> tuple[list
     steps = [Step(event, "It became pending, because its job was submitted or due.") for event in submissions]
     began = {wait.ended: wait.began for wait in own_waits}
     previous, outcome = None, ""
-    for placement in trace.derive(placements).get(allocation, ()):
+    for placement in trace.derive(homes).get(allocation, ()):
         bind, node = placement.bind, placement.bind.text("node")
         if is_provisional(bind.number("epoch")):
             text = f"The log recorded its provisional copy on {node}."
+        elif (allocation, bind.number("epoch")) in trace.derive(_migrations):
+            text = f"Its place on {node} was reserved."
         else:
             waited = (
                 f" after a wait of {elapsed(began[bind], bind)}" if bind in began and began[bind].ms < bind.ms else ""
             )
             text = f"{bind.text('by') or bind.n} placed it on {node}{waited}. {_why_there(bind)}"
-        if previous is not None and previous.bind.text("node") != node:
-            outcome = f"moved from {previous.bind.text('node')} to {node}, because {_cause(previous, bind, causes)}"
+        is_new_run = bind in began and began[bind].k in ("job", "roll")
+        if previous is not None and previous.bind.text("node") != node and not is_new_run:
+            outcome = (
+                f"moved from {previous.bind.text('node')} to {node}, because {_cause(trace, previous, bind, causes)}"
+            )
             text = f"It {outcome}. {text}"
         steps += [Step(bind, text), *_absences(trace, placement)]
-        steps += [Step(placement.release, _describe_release(trace, placement.release))] if placement.release else []
+        steps += (
+            [Step(placement.release, _describe_release(trace, bind, placement.release))] if placement.release else []
+        )
         previous = placement
     return steps, outcome
 
 
-def _describe_release(trace: Trace, release: Event) -> str:
-    node, epoch = release.text("node"), release.number("epoch")
+def _describe_release(trace: Trace, bind: Event, release: Event) -> str:
+    node, epoch = bind.text("node"), bind.number("epoch")
+    if release.k == "disk":
+        return f"A backup was restored that does not contain its copy on {node}."
     text = f"The log recorded the end of its {_copy(epoch)} on {node} ({_why_released(release)})."
     has_run = (release.text("allocation"), node, epoch) in trace.derive(_started)
     return text if has_run or not trace.is_complete(node) else f"{text} That copy had never started."
@@ -88,16 +99,29 @@ def _absences(trace: Trace, placement: Placement) -> Iterator[Step]:
             yield Step(returned, f"{returned.text('node')} returned.")
 
 
-def _cause(previous: Placement, bind: Event, causes: list[Step]) -> str:
-    """Return the first thing that went against an attempt before its successor was placed."""
+def _cause(trace: Trace, previous: Placement, bind: Event, causes: list[Step]) -> str:
+    """Return the first thing in the log that went against an attempt before its successor was placed."""
     if is_provisional(bind.number("epoch")):
         return "a merge kept its provisional copy"
-    found = [cause for cause in causes if previous.bind.hlc < cause.event.hlc <= bind.hlc]
-    if (given_up := previous.given_up) is not None and given_up.k == "place" and given_up.hlc <= bind.hlc:
-        found.append(Step(given_up, f"its attempt there ended ({_why_released(given_up)})"))
-    lost = [event for event, returned in previous.absences if returned is None or bind.hlc < returned.hlc]
-    found += [Step(event, f"{event.text('node')} was declared lost") for event in lost if event.hlc <= bind.hlc]
-    return min(found, key=lambda cause: cause.event.hlc).text if found else "of something that the trace does not show"
+    if migration := trace.derive(_migrations).get((bind.text("allocation"), bind.number("epoch"))):
+        return f"it was migrated ({migration.text('why')})"
+    found = list(causes)
+    if previous.release is not None and previous.release.k == "place":
+        found.append(Step(previous.release, f"its attempt there ended ({_why_released(previous.release)})"))
+    lost = [event for event, returned in previous.absences if returned is None or _index(bind) < _index(returned)]
+    found += [Step(event, f"{event.text('node')} was declared lost") for event in lost]
+    found = [cause for cause in found if _index(previous.bind) < _index(cause.event) <= _index(bind)]
+    first = min(found, key=lambda cause: _index(cause.event), default=None)
+    return first.text if first else "of something that the trace does not show"
+
+
+def _index(event: Event) -> int:
+    return event.number("index")
+
+
+def _migrations(trace: Trace) -> dict[tuple[str, int], Event]:
+    """Return the first event of each migration, by its allocation and the epoch of the destination's attempt."""
+    return {(event.text("allocation"), event.number("id")): event for event in reversed(trace.kind("migrate"))}
 
 
 def _causes(trace: Trace) -> Iterator[tuple[str, Step]]:
@@ -118,11 +142,6 @@ def _causes(trace: Trace) -> Iterator[tuple[str, Step]]:
     for event in first_applied(trace.kind("rebalance"), "do", "allocation"):
         if event.text("do") == "move":
             yield event.text("allocation"), Step(event, f"the rebalancer moved it {event.text('why')}")
-    migrations: dict[int, Event] = {}
-    for event in trace.kind("migrate"):
-        migrations.setdefault(event.number("id"), event)
-    for event in migrations.values():
-        yield event.text("allocation"), Step(event, f"a migration to {event.text('destination')} began")
 
 
 def _decisions(trace: Trace) -> Iterator[tuple[str, Step]]:
@@ -133,6 +152,12 @@ def _decisions(trace: Trace) -> Iterator[tuple[str, Step]]:
     for event in first_applied(trace.kind("place"), "do", "allocation"):
         if event.text("do") == "refuse":
             text = f"Its placement on {event.text('node')} was rejected ({event.text('why')})."
+            yield event.text("allocation"), Step(event, text)
+    for event in trace.derive(_migrations).values():
+        yield event.text("allocation"), Step(event, f"A migration to {event.text('destination')} began.")
+    for event in first_applied(trace.kind("migrate"), "id", "do"):
+        if event.text("do") == Phase.FAILED:
+            text = f"The migration to {event.text('destination')} failed: {event.text('why')}."
             yield event.text("allocation"), Step(event, text)
     for event in fork_events(trace, "place"):
         text = f"{event.n} had no quorum, and placed it provisionally on {event.text('node')}. {_why_there(event)}"
@@ -151,5 +176,5 @@ def _on_nodes(trace: Trace) -> Iterator[tuple[str, Step]]:
             "fenced": f"{event.n} fenced it, because the node's lease had expired.",
             "exit": f"On {event.n}, {describe_exit(event)} ({EXIT_REASONS.get(reason, reason)}).",
         }
-        if event.text("do") in texts:
+        if event.text("do") in texts and not (event.text("do") == "start" and is_paused(event)):
             yield event.text("allocation"), Step(event, texts[event.text("do")])

@@ -15,7 +15,7 @@ from chaos.report.follow.writes import WriteFollower
 from chaos.trace.events import Trace
 from chaos.trace.load_jobs import without_tag
 from chaos.trace.provisional import is_provisional_ack
-from chaos.trace.writes import Write, measured_writes
+from chaos.trace.writes import Write, measured_writes, writes
 
 FOLLOWED_MAX: Final = 2_000
 """The most writes, and the most allocations, whose lives a page contains."""
@@ -47,17 +47,21 @@ def find_life(trace: Trace, name: str) -> Life | None:
     tagged = [life for id, life in allocations.items() if without_tag(id) == name]
     if tagged:
         return tagged[-1]
-    writes = trace.derive(WriteFollower)
-    return writes.life(name) if name in writes else None
+    follower = trace.derive(WriteFollower)
+    return follower.life(name) if name in follower else None
 
 
 def followed_lives(trace: Trace, run: str = "") -> list[Life]:
     """Return the lives for a page: of all nodes, and of the allocations and writes, the eventful ones first."""
     allocations = sorted(trace.derive(allocation_lives).values(), key=lambda life: not life.outcome)
-    attempts = sorted(measured_writes(trace, run), key=lambda write: not _is_in_doubt(write))
+    attempts = sorted(_writes_of(trace, run), key=lambda write: not _is_in_doubt(write))
     requests = islice(dict.fromkeys(write.sent.text("id") for write in attempts), FOLLOWED_MAX)
-    writes = map(trace.derive(WriteFollower).life, requests)
-    return [*trace.derive(node_lives).values(), *allocations[:FOLLOWED_MAX], *writes]
+    write_lives = map(trace.derive(WriteFollower).life, requests)
+    return [*trace.derive(node_lives).values(), *allocations[:FOLLOWED_MAX], *write_lives]
+
+
+def _writes_of(trace: Trace, run: str) -> list[Write]:
+    return measured_writes(trace, run) if run else trace.derive(writes)
 
 
 def _is_in_doubt(write: Write) -> bool:
@@ -66,10 +70,10 @@ def _is_in_doubt(write: Write) -> bool:
 
 def writes_in_doubt(trace: Trace, run: str = "") -> list[Doubt]:
     """Return the writes in doubt of a run, or else of the whole trace, in the order in which they were sent."""
-    first: dict[str, Write] = {}
-    for write in filter(_is_in_doubt, measured_writes(trace, run)):
-        first.setdefault(write.sent.text("id"), write)
-    return [Doubt(write, trace.derive(WriteFollower).life(request)) for request, write in first.items()]
+    first: dict[tuple[str, str], Write] = {}
+    for write in filter(_is_in_doubt, _writes_of(trace, run)):
+        first.setdefault((write.sent.text("id"), write.sent.text("key")), write)
+    return [Doubt(write, trace.derive(WriteFollower).life(request)) for (request, _), write in first.items()]
 
 
 def count_outcomes(doubts: list[Doubt]) -> list[tuple[str, int]]:

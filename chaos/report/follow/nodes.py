@@ -20,7 +20,7 @@ from chaos.trace.sentence import pluralise
 
 def node_lives(trace: Trace) -> dict[str, Life]:
     """Return the life of each node and replica."""
-    nodes = dict.fromkeys(event.text("node") for event in trace.derive(node_changes))
+    nodes = dict.fromkeys(event.text("node") for event in (*trace.derive(node_changes), *trace.kind("lease")))
     steps: dict[str, list[Step]] = {name: [] for name in (*trace.voters, *nodes)}
     for name, step in (
         *_faults(trace),

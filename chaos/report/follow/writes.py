@@ -14,6 +14,9 @@ from chaos.trace.sentence import join_names
 from chaos.trace.writes import WRITES
 
 NOT_IN_A_LOG = "the trace does not show it in any log"
+_WITHOUT_EFFECT = "its entry was committed, but changed no job"
+"""The fate of an entry without a `job` event. Whether a write is valid is only decided when it is applied."""
+_ONLY_COMMITTED = "its entry was committed, but the trace ends before it was applied"
 _DECISIONS = {
     "applied": "applied it",
     "duplicate": "found it committed already",
@@ -45,6 +48,7 @@ class WriteFollower:
             for voter, appends in self._appends.items()
         }
         self._commits = trace.kind("commit")
+        self._applied = {event.n: event.number("index") for event in trace.kind("apply")}
         self._committed = list(accumulate((event.number("index") for event in self._commits), max))
         # A candidate's own vote says where its log ends, and so where the entries of its term begin.
         own_votes = (vote for vote in trace.kind("vote") if vote.text("candidate") == vote.n)
@@ -79,7 +83,7 @@ class WriteFollower:
                 steps.append(self._hop(sent, f"{event.n} forwarded it to the leader {event.text('to')}"))
             else:
                 steps.append(Step(event, _describe(event, is_first=not steps)))
-        return life_of("write", request, steps, _outcome(self._by_request[request], fates))
+        return life_of("write", request, steps, _outcome_by_job(self._by_request[request], fates))
 
     def _entry(self, appended: Event) -> tuple[list[Step], str]:
         """Follow one log entry. Return its steps and its fate."""
@@ -95,7 +99,8 @@ class WriteFollower:
         if commit is None or not committed_term:
             return steps, "it was in a log, but its commit is not in the trace"
         if committed_term == term:
-            return [*steps, Step(commit, f"{commit.n} committed it, because a majority had stored it.")], "committed"
+            steps.append(Step(commit, f"{commit.n} committed it, because a majority had stored it."))
+            return steps, _WITHOUT_EFFECT if index <= self._applied.get(commit.n, 0) else _ONLY_COMMITTED
         text = f"{commit.n} committed an entry of term {committed_term} in its place, so this entry was lost."
         where = f" on {join_names([event.n for event in overwritten])}" if overwritten else ""
         return [*steps, Step(commit, text)], f"overwritten{where} by an entry of term {committed_term}"
@@ -159,7 +164,7 @@ def _first(events: Sequence[Event], after: Event, matches: Callable[[Event], boo
 
 def _describe(event: Event, *, is_first: bool) -> str:
     if event.k == "job":
-        return f"{event.n} applied it: the job was {event.text('outcome') or 'changed'}."
+        return f"{event.n} applied it: {short(event.text('job'))} was {event.text('outcome') or 'changed'}."
     if event.k == "provisional":
         return f"{event.n} had no quorum, and stored it provisionally."
     if event.k == "merge":
@@ -183,14 +188,27 @@ def _decision(merge: Event) -> str:
     return _DECISIONS.get(merge.text("do"), "decided on it")
 
 
+def _outcome_by_job(events: Sequence[Event], fates: Sequence[str]) -> str:
+    """Request IDs are unique only within a job. If several use this one, a log entry could belong to any of them."""
+    by_job: dict[str, list[Event]] = {}
+    for event in events:
+        if event.k != "proposal":
+            by_job.setdefault(short(event.text("key" if event.k == "op" else "job")), []).append(event)
+    by_job.pop("", None)
+    if len(by_job) <= 1:
+        return _outcome(events, fates)
+    return "; ".join(f"{job}: {_outcome(own, ['not applied in the trace'])}" for job, own in by_job.items())
+
+
 def _outcome(events: Sequence[Event], fates: Sequence[str]) -> str:
     """Say what became of a write, given its events and the fate of each log entry that it became."""
     if merges := [event for event in events if event.k == "merge"]:
         return f"provisional, and the merge {_decision(merges[-1])}"
     if any(event.k == "provisional" for event in events):
         return "provisional, and not merged by the end of the trace"
-    is_committed = "committed" in fates or any(event.k == "job" for event in events)
     lost = next((fate for fate in fates if fate.startswith("overwritten")), "")
-    if is_committed:
+    if any(event.k == "job" for event in events):
         return f"{lost}, and then committed by a retry" if lost else "committed"
+    if _WITHOUT_EFFECT in fates:
+        return _WITHOUT_EFFECT
     return fates[-1] if fates else NOT_IN_A_LOG

@@ -16,7 +16,7 @@ from msgspec.structs import asdict, replace
 from chaos.backends.protocols import MachineFault, ProcessState
 from chaos.report.pages.members import MemberTimeline
 from chaos.report.pages.network import MATRIX_NODES_MAX
-from chaos.report.pages.timeline import Bar, Timeline, natural_key, roles
+from chaos.report.pages.timeline import STARTING, Bar, Timeline, natural_key, roles
 from chaos.report.picture.state import (
     Belief,
     Copy,
@@ -34,7 +34,7 @@ from chaos.trace.events import Event
 from chaos.trace.faults import HEALTHY
 from chaos.trace.members import member_phase
 from chaos.trace.nodes import removals
-from chaos.trace.placements import Placement, first_applied, placements, waits
+from chaos.trace.placements import Placement, earlier_placements, first_applied, log_start, placements, waits
 from chaos.trace.provisional import fork_events
 from chaos.trace.reachability import Phase, reachability, sides_of
 from cluster.sharding import ring_of
@@ -200,6 +200,8 @@ def _replicas(timeline: Timeline, phases: _Steps[Phase | None]) -> Iterator[tupl
     bars, removed = roles(timeline), removals(timeline.trace)
     for name in sorted(timeline.trace.voters, key=natural_key):
         own = [bar for bar in bars if bar.lane == timeline.number[name]]
+        if _has_gap(timeline, name):  # it may have got its role unseen
+            own = [replace(bar, what="unknown") if bar.what == STARTING else bar for bar in own]
         track = _replica(timeline, name, _Steps(None, ((bar.start, bar) for bar in own)), phases)
         # Nothing records the end of a replica that was removed, so it leaves the picture with its last event.
         gone = max(bar.end for bar in own) if own and name in removed else FOREVER
@@ -233,6 +235,9 @@ def _nodes(timeline: Timeline, phases: _Steps[Phase | None]) -> Iterator[tuple[i
         for name in trace.voters
     }
     states: dict[str, list[tuple[int, str]]] = {}
+    if (start := log_start(trace)) is not None:
+        earlier = (event for event in trace.kind("lease") if 0 < event.number("registration") < start.number("first"))
+        states = {event.text("node"): [(0, "unknown")] for event in earlier}
     for event in first_applied(trace.kind("node"), "node", "do"):
         state = "" if event.text("do") == "removed" else event.text("state")
         states.setdefault(event.text("node"), []).append((timeline.us(event), state))
@@ -240,6 +245,8 @@ def _nodes(timeline: Timeline, phases: _Steps[Phase | None]) -> Iterator[tuple[i
     for event in trace.kind("conn"):
         if event.n in states and event.text("what") in ("opened", "closed"):
             peer = event.text("peer") if event.text("what") == "opened" else None
+            if event.n not in sessions and peer is None:  # a session that is older than the trace
+                sessions[event.n] = [(0, event.text("peer"))]
             sessions.setdefault(event.n, []).append((timeline.us(event), peer))
     common_times = [*phases.times, *owners.times, *map(timeline.us, fork_changes)]
 
@@ -249,12 +256,13 @@ def _nodes(timeline: Timeline, phases: _Steps[Phase | None]) -> Iterator[tuple[i
         def node(us: int) -> list[Node]:
             process = _process(phases.at(us), name)
             replica = session.at(us) if process in ("running", "paused") else None
+            is_traced = bool(session.times) and session.times[0] <= us  # a session may be older than the trace
             return [
                 Node(
                     id=name,
                     process=process,
                     state=state.at(us),
-                    connected=replica is not None or name not in sessions,
+                    connected=replica is not None or not is_traced,
                     owner=ring_of(owners.at(us)).owner(name) if owners.at(us) else None,
                     session=replica,
                     provisional=replica in forks and forks[replica].at(us),
@@ -269,7 +277,7 @@ def _nodes(timeline: Timeline, phases: _Steps[Phase | None]) -> Iterator[tuple[i
 
 def _copies(timeline: Timeline) -> Iterator[tuple[int, int, Copy]]:
     trace = timeline.trace
-    placed, ran = trace.derive(placements), attempts(trace)
+    placed, earlier, ran = trace.derive(placements), earlier_placements(trace), attempts(trace)
     fenced = {
         (event.text("allocation"), event.n, event.number("epoch"))
         for event in first_hand_events(trace)
@@ -282,7 +290,10 @@ def _copies(timeline: Timeline) -> Iterator[tuple[int, int, Copy]]:
         }
         runs: dict[tuple[str, int], list[Attempt]] = {key: [] for key in beliefs}
         for attempt in ran.get(allocation, ()):
-            runs.setdefault((attempt.node, attempt.epoch), []).append(attempt)
+            key = attempt.node, attempt.epoch
+            runs.setdefault(key, []).append(attempt)
+            if key not in beliefs and (allocation, *key) in earlier:
+                beliefs[key] = _belief(timeline, earlier[allocation, *key])
         states = {
             key: _state(timeline, key[0], own, is_fenced=(allocation, *key) in fenced) for key, own in runs.items()
         }
@@ -324,8 +335,6 @@ def _belief(timeline: Timeline, placement: Placement) -> _Steps[Belief]:
 
 def _state(timeline: Timeline, node: str, runs: Sequence[Attempt], *, is_fenced: bool) -> _Steps[CopyState]:
     """Return what an attempt really did. It has several `runs` if its node restarted it."""
-    if node not in timeline.number:  # the trace lacks the node's own events
-        return _Steps[CopyState]("believed")
     changes: list[tuple[int, CopyState]] = []
     for run in runs:
         start = timeline.us(run.started)
@@ -338,4 +347,9 @@ def _state(timeline: Timeline, node: str, runs: Sequence[Attempt], *, is_fenced:
             changes.append((max(start, timeline.place(run.end_ms / 1000)), "unknown"))
         if run.ended is not None:
             changes.append((max(end, changes[-1][0]), "fenced" if is_fenced and run is runs[-1] else "down"))
-    return _Steps[CopyState]("down", changes)
+    return _Steps[CopyState]("believed" if _has_gap(timeline, node) else "down", changes)
+
+
+def _has_gap(timeline: Timeline, name: str) -> bool:
+    """Return whether some or all of the own events of a node or replica are missing, as after a rotation of files."""
+    return name not in timeline.number or any(info.gap for info in timeline.trace.incarnations_of(name))

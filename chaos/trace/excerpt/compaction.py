@@ -29,7 +29,7 @@ LATEST_KEPT: Final = 2
 
 _APPLIED: Final = frozenset(kind for kind, declaration in KINDS.items() if issubclass(declaration, Applied))
 _OF_ONE_RUN: Final = frozenset({"output", "assertion", "operation", "member", "http", "admin", "test-step"})
-_OF_JOB: Final = frozenset({"run", "secret", "mount", "provisional", "version", "autoscale-input"})
+_OF_JOB: Final = frozenset({"run", "secret", "mount", "provisional", "version", "autoscale-input", "blocked"})
 _TRANSIENT: Final = _OF_ONE_RUN | {"drop", "conn", "inv", *(kind for kind in KINDS if kind.startswith("gateway."))}
 _SUPERSEDED: Final = frozenset({"meta", "note", "store", "role", "vote", "digest", "lease", "path", "clock", "process"})
 _ELECTION_MESSAGES: Final = ("vote-request", "vote-reply", "timeout-now")
@@ -308,6 +308,8 @@ class _Past:
                 return is_of_kept_replica and event.text("op") in STATE_REPLACED
             case "op":  # the model of a lock must start from its first operation
                 return event.text("id") in self._open_requests or event.text("op") in ("acquire", "release")
+            case "proposal":
+                return event.text("id") in self._open_requests
             case "fault" | "heal" | "applied-fault" | "applied-heal":
                 return event.text("id") in self._faults
             case "faults-reset":

@@ -7,6 +7,7 @@ import pytest
 from yarl import URL
 
 from chaos.backends.protocols import ApiResponse, NoResponse, NotSent
+from chaos.trace.load_jobs import is_load_job
 from scheduler.model.responses.jobs import JobList
 from scheduler.model.responses.usage import UsageResponse
 from skerry.dashboard import monitor
@@ -14,7 +15,6 @@ from skerry.dashboard.workloads import (
     EVENTS_MAX,
     PAGES_MAX,
     EventRow,
-    is_load_job,
     list_jobs,
     select_events,
     total_usage,

@@ -37,6 +37,8 @@ def hidden(kind, fields):
         ("lock", {"lock": "private-leader"}),
         ("session", {"client": "private-host"}),
         ("meta", {"scenario": "private"}),
+        ("proposal", {"do": "append", "id": "private-request"}),
+        ("blocked", {"job": "c1/db", "allocations": ["c1/db.0"], "why": "a1 is held for private/private-db.0"}),
         ("job", {"job": "private/a", "a_future_field": "private"}),
     ],
 )

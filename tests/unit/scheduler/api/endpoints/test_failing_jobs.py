@@ -185,3 +185,10 @@ async def test_output_is_bounded_and_other_namespaces_neither_show_nor_crowd_out
         'skerry_failing_jobs_truncated{kind="stalled"} 1.0',
         'skerry_failing_jobs_truncated{kind="unchecked"} 1.0',
     ]
+
+
+async def test_waiting_allocations_are_listed_only_for_the_callers_namespaces() -> None:
+    world = SchedulerWorld()
+    world.submit(job())
+    assert (await survey_jobs(world.state, world.now_ms)).waiting == (WEB,)
+    assert (await survey_jobs(world.state, world.now_ms, ["other"])).waiting == ()
