@@ -110,10 +110,22 @@ def _is_excused(trace: Trace, exited: Event, due_s: float, history: list[Event])
     if any(event.get("do") == "stop" and event.get("reason") != "unhealthy" for event in until_due):
         return True
 
+    # The attempt's own `stop` comes only after that of its last sidecar, which can take long.
+    if (exited.n, exited.text("allocation"), exited.ms) in trace.derive(_stopped_mains):
+        return is_stop_ordered(trace, exited)
+
     # An attempt that awaits its restart has no process to stop, so it can end without a `stop` event.
     exits = (event for event in until_due if event.get("do") in ("exit", "finish"))
     endings = (event for event in exits if not event.has("awaits_restart"))
     return any(_is_handed_back(ending, leases) or is_stop_ordered(trace, ending) for ending in endings)
+
+
+def _stopped_mains(trace: Trace) -> set[tuple[str, str, int]]:
+    """Return the node, allocation and time of each exit of a pod's main container that its sandboxer asked for."""
+    notes = (note for note in trace.kind("note") if note.text("container") == MAIN)
+    return {
+        (note.n, note.text("allocation"), note.ms) for note in notes if note.mapping("exit").get("reason") == "stopped"
+    }
 
 
 def _is_handed_back(ending: Event, leases: list[Event]) -> bool:

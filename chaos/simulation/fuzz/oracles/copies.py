@@ -18,6 +18,7 @@ from chaos.simulation.fuzz.workloads.generator import Call, plan_name
 from chaos.simulation.fuzz.workloads.releases import RELEASE, URGENT, File, works
 from chaos.simulation.os.kernel import Workload
 from chaos.trace.events import Event
+from cluster.faults.effects import NodeEffect
 
 REPORT_S: Final = 2.0
 """The replicas know of a change within this time: one probe period, and a commit."""
@@ -46,6 +47,7 @@ class Copy:
         life: From its start until it exits or is told to stop.
         failing: When it fails its readiness probe.
         was_stopped: Whether the replicas told its node to stop it.
+        has_crashed: Whether its process exited by itself.
     """
 
     allocation: str
@@ -55,6 +57,7 @@ class Copy:
     life: Period
     failing: list[Period]
     was_stopped: bool = False
+    has_crashed: bool = False
 
     @property
     def release(self) -> str:
@@ -158,6 +161,7 @@ class History:
         self._newest: dict[tuple[str, str, int], Copy] = {}
         self._millicores: dict[tuple[str, int], int] = {}
         self._faults: dict[str, Period] = {}
+        self._powered_off_s: dict[str, float] = {}
         self.services: dict[str, Service] = {}
         self.silent: dict[str, list[Period]] = {node: [] for node in self._labels}
         self.drained: dict[str, list[Period]] = {node: [] for node in self._labels}
@@ -221,10 +225,12 @@ class History:
                 # A fault that is not aimed at one node may cost the replicas their leader.
                 for node in [event.text("target")] if event.text("target") in self.silent else self.silent:
                     self.silent[node].append(period)
+                if event.typed("node_effect", NodeEffect).powered_off:
+                    self._powered_off_s[event.text("target")] = event.t
             case "node" if event.text("do") == "register" and self.silent.get(event.text("node")):
                 # A rebooted node with fenced work is refused until its old lease has expired.
                 periods = self.silent[event.text("node")]
-                periods.append(Period(periods[-1].start_s, event.t))
+                periods.append(Period(self._powered_off_s.pop(event.text("node"), periods[-1].start_s), event.t))
             case "heal":
                 self._faults[event.text("id")].end_s = event.t + RECONNECT_S
 
@@ -278,3 +284,4 @@ class History:
         elif copy is not None and copy.life.end_s == inf and event.text("do") in ("stop", "ended"):
             copy.life.end_s = event.t
             copy.was_stopped = event.text("reason") == stop_reasons.STOPPED
+            copy.has_crashed = event.text("do") == "ended" and event.text("why") == "exit"

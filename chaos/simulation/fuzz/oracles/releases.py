@@ -283,7 +283,8 @@ def _check_rollbacks(history: History, service: Service) -> Iterator[Failure]:
         if not all(_has_room(history, recent.file) for recent in service.versions_during(start_s, at_s)):
             continue
         copies = [copy for copy in service.copies if copy.release == release_of(file)]
-        if not any(period.overlaps(start_s, at_s) for copy in copies for period in copy.failing):
+        has_crashed = any(copy.has_crashed and start_s <= copy.life.end_s <= at_s for copy in copies)
+        if not has_crashed and not any(period.overlaps(start_s, at_s) for copy in copies for period in copy.failing):
             yield Failure(
                 FINISH, f"the working release {release_of(file)} of {service.name} was rolled back at {at_s:.1f} s"
             )
