@@ -52,6 +52,7 @@ class DeploymentController(Controller):
     def __init__(self, *, silent_ms: SilentMs = never_silent, **shared: Any) -> None:
         super().__init__(**shared)
         self._silent_ms = silent_ms
+        self._postponed: dict[int, int] = {}
 
     def applied(self, index: int) -> None:
         """Wake the loop if a rollout or drain is in progress, or a job has a timer."""
@@ -66,8 +67,11 @@ class DeploymentController(Controller):
                 await asyncio.sleep(BLIND_POLL_S)
                 continue
             jobs, soonest_ms = candidates(self._state.store), inf
+            self._postponed = {job: until_ms for job, until_ms in self._postponed.items() if until_ms > self._wall_ms()}
             for batch in batches(self._state.store, jobs):
-                command, due_ms = rollout_due(self._state.store, self._wall_ms(), batch, self._silent_ms)
+                command, due_ms = rollout_due(
+                    self._state.store, self._wall_ms(), batch, self._silent_ms, self._postponed
+                )
                 if command is not None:
                     await self._propose(command, "a rollout step was not committed")
                 soonest_ms = min(soonest_ms, inf if due_ms is None else due_ms)

@@ -808,6 +808,21 @@ def test_rollback_waits_while_the_node_of_the_unready_copy_is_silent(silence_ms:
     assert command is not None or due_ms is not None
 
 
+def test_node_that_was_cut_off_gets_a_whole_deadline_to_start_the_new_copy() -> None:
+    cluster, postponed = Cluster(strategy=SURGE | {"auto_rollback": True}), dict[int, int]()
+    cluster.release("bad")
+    cluster.settle(seconds=5)
+    overdue_ms = cluster.now_ms + 1_000 * (DEADLINE_S + 5)
+
+    def rolls_back(after_s: int, silence_ms: int) -> bool:
+        now_ms = overdue_ms + 1_000 * after_s
+        return rollout_due(cluster.state.store, now_ms, None, lambda node: silence_ms, postponed)[0] is not None
+
+    assert not rolls_back(0, silence_ms=600_000)
+    assert not rolls_back(1, silence_ms=100)
+    assert rolls_back(DEADLINE_S + 1, silence_ms=100)
+
+
 def test_time_before_a_drain_does_not_count_towards_a_rollback() -> None:
     cluster = Cluster(nodes=1, replicas=1, strategy=ROLLS_BACK)
     cluster.release("bad")
