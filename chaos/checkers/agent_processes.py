@@ -23,6 +23,7 @@ from chaos.trace.capacity import Allocatable
 from chaos.trace.events import Event, Incarnation, Trace
 from chaos.trace.faults import known_faults, timing_fault
 from chaos.trace.migrations import is_destination, stopped_epochs, surplus_copies
+from chaos.trace.placements import placements
 from chaos.trace.provisional import NOT_ADOPTED, fork_events, is_adopted_between, log_position
 from cluster.trace_codes import NoteCode
 from scheduler.model.provisional import is_provisional
@@ -191,7 +192,14 @@ def _deferred_until(trace: Trace, old: Attempt, back: Event) -> float:
     if old.epoch not in ready and not is_provisional(old.epoch):
         return back.t
     placed = log_position(trace, old.allocation, old.epoch)
-    replaced_s = [event.t for epoch, event in ready.items() if log_position(trace, old.allocation, epoch) > placed]
+    # A replacement that has ended meanwhile, as by a preemption, no longer serves.
+    ended = {
+        placement.bind.number("epoch")
+        for placement in trace.derive(placements).get(old.allocation, ())
+        if placement.release and placement.release.number("index") < back.number("index")
+    }
+    later = (epoch for epoch in ready if log_position(trace, old.allocation, epoch) > placed)
+    replaced_s = [ready[epoch].t for epoch in later if epoch not in ended]
     longest_s, reconnect_s = DEFERRAL_MS_MAX / 1000, RECONNECT_LEASES * DEFAULT_LEASE_S + REPORT_S
     if _may_be_blind(trace, back.t - reconnect_s, _fault_free_until(trace, old.node, back.t, longest_s)):
         longest_s += reconnect_s  # the deferral stands still until the nodes have had time to reconnect
