@@ -94,7 +94,19 @@ def find(store: StateStore, job: JobRecord, chosen: Int64s, others: Int64s, now_
 def _fits_as_a_whole(store: StateStore, job: JobRecord, members: Int64s, now_ms: int) -> bool:
     search = _Search(store, job, now_ms)
     with search.begin():
-        return search.add(members.tolist(), even_if_down=True)
+        return search.add(members.tolist(), even_if_down=True) or _fits_by_preempting(store, job, members.item(0))
+
+
+def _fits_by_preempting(store: StateStore, job: JobRecord, ordinal: int) -> bool:
+    """Return whether an allocation, or its whole gang, would fit on the ready nodes without the lower priorities."""
+    if job.spec.preemption == "Never" or not store.nodes.by_priority.any_below(job.spec.priority):
+        return False
+    view, need = cluster_view(store, ()), np.array(store.nodes.vector(job.need))
+    *_, (_, freed) = store.nodes.by_priority.below(job.spec.priority, len(view))
+    slots = [slot for slot in nodes_with_room(store, job, ordinal, freed) if view.ready[slot]]
+    left = (np.subtract(view.capacity, view.used) + freed)[:, slots]
+    room = (left[need > 0] // need[need > 0, None]).min(axis=0, initial=job.desired)
+    return bool(room.sum() >= (job.desired if job.stored.spec.gang else 1))
 
 
 def find_first(store: StateStore, job: JobRecord, slots: Iterable[int], now_ms: int) -> Found | None:
@@ -243,14 +255,19 @@ def _suitable(store: StateStore, job: JobRecord) -> Mask:
     return suitable
 
 
-def nodes_with_room(store: StateStore, job: JobRecord, ordinal: int) -> list[int]:
-    """Return the nodes on which an allocation fits beside all that is charged, whatever the state of the nodes."""
+def nodes_with_room(store: StateStore, job: JobRecord, ordinal: int, freed: Int64s | int = 0) -> list[int]:
+    """Return the nodes on which an allocation fits beside all that is charged, whatever the state of the nodes.
+
+    `freed` has the amounts that do not count, by resource and node.
+    """
     view = cluster_view(store, ())
     is_usable = np.zeros(len(view), dtype=bool)
     is_usable[job.system_slots[ordinal] if job.is_system else list(store.nodes.slot_of.values())] = True
     volumes = store.volumes.rule(claims_of(job.spec.workload, ordinal))
     request = replace(request_for(job, view.resources), volumes=volumes)
-    verdicts = filters.verdicts(replace(view, ready=is_usable, present=is_usable), request, view.used)
+    verdicts = filters.verdicts(
+        replace(view, ready=is_usable, present=is_usable), request, np.subtract(view.used, freed)
+    )
     slots: list[int] = np.flatnonzero(verdicts == filters.FITS).tolist()
     return slots
 
@@ -370,6 +387,9 @@ class _Search:
             return job.is_system  # one full node must not hold up the others
         with store.placeholders.lent(job, (ordinal,), self._left_to_the_job):
             if store.is_live(row) and store.attempts.node[row] in nodes_with_room(store, job, ordinal):
+                return True
+            # Only the replacement of a running copy is queued. This one must become pending in order to preempt.
+            if _fits_by_preempting(store, job, ordinal):
                 return True
             could_return = nodes_with_room(store, store.revisions.record(job, ordinal), ordinal)
         return not could_return and bool(_suitable(store, job).any())

@@ -1210,6 +1210,24 @@ def test_restart_of_a_gang_that_is_down_does_not_start_a_part_of_it() -> None:
     assert live(world, "web") == 2
 
 
+@pytest.mark.parametrize("kind", ["rolling", "recreate", "ordered", "gang", "gang-recreate"])
+@pytest.mark.parametrize("event", ["lost", "cordoned"])
+@pytest.mark.parametrize(("cpu", "fits"), [(400, True), (1000, False)])
+def test_update_of_a_job_that_is_down_preempts_on_its_new_node(kind: str, event: str, cpu: int, fits: bool) -> None:
+    fields = {"priority": 5, **KINDS[kind]}
+    on_a1, on_a2 = ({"nodeSelector": {"skerry/node": node}} for node in ("a1", "a2"))
+    world = two_nodes(spec("low", cpu=900, **on_a2), spec(cpu=400, **on_a1, **fields))
+    if event == "lost":
+        world.lose("a1")
+    else:
+        world.cordon("a1")
+        world.register("a1", cpu=1000, boot="b2")
+    finish(world)
+    world.submit(spec(cpu=cpu, release=2, **on_a2, **fields))
+    started = [name for name in finish(world) + finish(world) if name.startswith("web")]
+    assert len(started) == (2 if fits else 0 if "gang" in kind else 1)
+
+
 def zones(*names: str) -> Cluster:
     world = Cluster(labels={"z": names[0]})
     for number, name in enumerate(names[1:], 2):
