@@ -44,7 +44,7 @@ def life_of(kind: Kind, id: str, steps: Iterable[Step], outcome: str = "") -> Li
 
 def moment_of(event: Event) -> tuple[int, float, int]:
     """Return a sort key. A client's clock is not part of its requests, so the wall time orders one millisecond."""
-    return event.ms, event.t if int(event.t * 1000) == event.ms else event.ms / 1000, event.hlc
+    return event.ms, event.t if 0 <= event.t * 1000 - event.ms < 1 else event.ms / 1000, event.hlc
 
 
 def short(id: str) -> str:
