@@ -15,7 +15,7 @@ from cluster.runtime.compat import patch_asyncio_timeout
 from testbed.browser import chromium, load, tab
 
 ROOT = Path(__file__).parents[1]
-SCENARIO = ROOT / "examples/partition.toml"
+SCENARIO = ROOT / "examples/playback/partition.toml"
 PICTURE = ROOT / "docs/partition.gif"
 BYTES_MAX = 1_000_000
 FRAME_MS = 160

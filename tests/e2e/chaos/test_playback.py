@@ -19,7 +19,7 @@ from testbed.traces.system_runs import busy_traffic, lossy_run
 
 pytestmark = pytest.mark.browser
 
-SCENARIO = Path(__file__).parents[3] / "examples/partition.toml"
+SCENARIO = Path(__file__).parents[3] / "examples/playback/partition.toml"
 
 
 @pytest.fixture(scope="module")
