@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from itertools import islice
 from typing import Final
 
+from scheduler.errors import JobError
 from scheduler.explain.placement import why_not_placed
 from scheduler.model.choices import RECORDED_PER_JOB
 from scheduler.protocols import Trace
@@ -45,5 +46,9 @@ class WaitTracer:
                 self._traced.clear()
             self._traced[key] = None
             self._allowance -= 1
-            if why := why_not_placed(self._state, job.id, now_ms, absent()):
+            try:
+                why = why_not_placed(self._state, job.id, now_ms, absent())
+            except JobError as error:  # the worker would quarantine the job, although only its explanation has a bug
+                why = error.reason
+            if why:
                 self._trace.emit("blocked", job=job.id, allocations=list(map(job.allocation, ordinals)), why=why)

@@ -27,6 +27,7 @@ from chaos.scenario.runner import ended_early
 from chaos.scenario.schema import parse_scenario
 from chaos.trace.excerpt.checkpoint import Checkpoint, RunTrace, save_checkpoint
 from chaos.trace.faults import fault_intervals
+from chaos.trace.load_jobs import belongs_to_run
 from chaos.trace.reader import damage, read_trace
 from skerry.dev.control import DevCluster, RemoteCluster
 from skerry.errors import Unreachable
@@ -203,7 +204,7 @@ def assert_only_own_trace(result: RunResult) -> None:
     trace = read_trace(Path(result.trace))
     assert [meta.text("scenario") for meta in trace.kind("meta") if meta.text("scenario")] == [result.scenario]
     assert all(result.run in event.text("id") for event in trace.kind("fault"))
-    assert all(result.run in event.text("key") for event in trace.kind("op"))
+    assert all(belongs_to_run(event.text("key"), result.run) for event in trace.kind("op"))
     assert damage(trace) == []
     assert {"commit-by-quorum", "deterministic-apply"} <= {finding.name for finding in result.invariants if finding.ok}
 
