@@ -364,6 +364,8 @@ def _describe(attempt: WorkloadRecord, records: list[WorkloadRecord], listening_
         restarts=main.restarts,
         has_probe="readiness" in decode_checks(current.checks).probes,
         probe_timeout_s=sum(probe.timeout_seconds for _, probe in _readiness_probes(records)),
+        pid=current.pid if current.exit is None else 0,
+        exits=sum(record.restarts + (record.exit is not None) for record in records),
     )
     if current.exit is not None:
         if current.exit.reason == stop_reasons.KILLED and _is_live(attempt):

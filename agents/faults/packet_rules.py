@@ -13,6 +13,8 @@ lacked the port when the connection began, only the caller's node knows both end
 directions. A gateway, or an untranslated node port, chooses the backend out of that node's sight. Blocking such a relay
 would also cut links that the fault does not name, so its calls are counted, and the harness does not trust the fault.
 
+The node's own DNS server is the first end of some links. Its responses are counted and held on their way out.
+
 A fault's rules apply only while its lease, a set element with a timeout, exists. The agent renews the lease by sending
 a datagram that a rule recognizes. A transaction would cost a process, and would make every agent in the namespace list
 its own table to see what has changed.
@@ -31,7 +33,7 @@ from agents.faults.protocol import RELAY, HostPort, NetworkFault
 from agents.network.policy import LocalWorkload
 from agents.network.ruleset import MASQUERADED_PORTS, Node, is_ipv4
 from agents.sandboxer.linux.network import FIRST_OFFSET
-from cluster.faults.effects import Pair
+from cluster.faults.effects import DNS, Pair
 from scheduler.model.networking.catalog import NODE_PORTS
 from scheduler.model.networking.network import NodeSubnet
 
@@ -41,6 +43,8 @@ ROUTES_MAX: Final = 4096
 """For each fault on each node. A packet is compared with the routes one by one."""
 _HELD_MARK: Final = 0x20
 """Prevents a second delay. A queued packet passes its chain again if another table is added in the meantime."""
+_NEW_CONNECTIONS_MAX: Final = 1 << 20
+"""How many connections can begin while older ones are silenced."""
 _RANDOM_MAX: Final = 0xFFFF_FFFF
 _PHASES: Final = {
     "count_blocked": "forwarded",
@@ -70,7 +74,11 @@ class Span(NamedTuple):
     is_masqueraded: bool = False
     """Whether it is another node's own address, and stands only for the connections of that node's workloads."""
     host_ports: tuple[HostPort, ...] = ()
-    """If there are any, it is another node's own address, and stands only for these ports."""
+    """If there are any, it is a node's own address, and stands only for these ports."""
+
+    def includes(self, address: int) -> bool:
+        """Return whether an address is in the span, whatever the port."""
+        return self.first <= address <= self.last
 
     def __str__(self) -> str:
         return "-".join(str(IPv4Address(number)) for number in sorted({self.first, self.last}))
@@ -101,6 +109,9 @@ class ActiveFault:
     """The name of each link's counter. Counters stay when addresses change."""
     lapse: str = ""
     """Why the fault was not in place at some time, until that has been reported."""
+    routes: list[Route] = field(default_factory=list)
+    expires_s: float = 0.0
+    """When its lease ends, on the monotonic clock."""
 
 
 def find_routes(
@@ -109,6 +120,8 @@ def find_routes(
     """Return the routes that begin or end on this node. Raises ValueError if an address is invalid."""
     spans: defaultdict[str, list[Span]] = defaultdict(list)
     spans[node.name].append(_span(node.subnet, is_local=True))
+    gateway = int(IPv4Address(node.gateway))
+    spans[DNS].append(Span(gateway, gateway, is_local=False, host_ports=(("tcp", 53), ("udp", 53))))
     for workload in workloads:
         if workload.address:
             spans[workload.allocation].append(_span(IPv4Network(workload.address), is_local=True))
@@ -210,10 +223,14 @@ def _chains(faults: Sequence[tuple[ActiveFault, list[Route]]], relays: Sequence[
     # their real source address.
     chains["forwarded"].append("ct state != new jump delays")
     chains["translated"].append("ct state new jump delays")
+    chains["translated"].append("ct direction reply meta l4proto { tcp, udp } th sport 53 jump delays")
     for active, routes in faults:
-        # The agent's renewal datagram carries the fault's token as its priority.
+        # The agent's own packets carry the fault's token as their priority.
+        is_from_agent = f"meta priority {active.token >> 16:x}:{active.token & 0xFFFF:x}"
+        # Conntrack would take the forged packets of `agents.faults.idle_connections` for new flows, and translate them.
+        chains["renewals"].append(f"{is_from_agent} meta l4proto tcp notrack")
         chains["renewals"].append(
-            f"ip daddr {RENEWAL_ADDRESS[0]} meta priority {active.token >> 16:x}:{active.token & 0xFFFF:x} "
+            f"ip daddr {RENEWAL_ADDRESS[0]} {is_from_agent} "
             f"update @lease_{active.token} {{ meta protocol timeout {active.ttl_ms}ms }} drop"
         )
         for route in routes:
@@ -227,6 +244,8 @@ def _objects(active: ActiveFault) -> Iterator[tuple[str, str, str]]:
     """Yield the kind, name and declaration of everything that belongs to a fault, in an order fit for deletion."""
     yield from (("chain", f"{phase}_{active.token}", "") for phase in _PHASES)
     yield "set", f"lease_{active.token}", "{ type ether_type; flags dynamic, timeout; size 16; }"
+    if active.fault.effect.silence:
+        yield "set", f"new_{active.token}", f"{{ typeof ct id; flags dynamic; size {_NEW_CONNECTIONS_MAX}; }}"
     yield from (("counter", name, "") for name in active.counters.values())
 
 
@@ -237,6 +256,7 @@ def _count(active: ActiveFault, link: Pair) -> str:
 
 def _relay_rules(active: ActiveFault, routes: list[Route], relays: Sequence[str]) -> list[str]:
     """Count the relayed calls of both ends of each link, because a response travels in the other direction."""
+    routes = [route for route in routes if DNS not in route.link]
     ends = {end for route in routes for end in zip(route.link, (route.source, route.target), strict=True)}
     return [
         f"ip saddr {span} {relay} {_count(active, (member, RELAY))} return"
@@ -267,13 +287,27 @@ def random_share(probability: float) -> str:
 
 def _rules(active: ActiveFault, route: Route) -> Iterator[tuple[str, str]]:
     """Yield phases and rules. A packet that matches several links of one fault belongs to the first."""
-    effect, match, count = active.fault.effect, _match(route.source, route.target), _count(active, route.link)
-    if effect.cut:
+    effect, count = active.fault.effect, _count(active, route.link)
+    # The source of a flow's replies is the server's own port, also if the client called a service's port.
+    on_port = f" ct reply proto-src {effect.port}" if effect.port else ""
+    match = _match(route.source, route.target) + (on_port and f" meta l4proto {{ tcp, udp }}{on_port}")
+    # A connection has two directions, so a fault on connections acts on both, whichever one the link names.
+    directions = _match(route.source, route.target), _match(route.target, route.source)
+    on_connections = [f"{direction} meta l4proto tcp{on_port}" for direction in directions]
+    if effect.cut and DNS in route.link:  # the DNS server itself makes the queries fail
+        yield "count_held", f"{match} {count} return"
+    elif effect.cut:
         yield "count_blocked", f"{match} {count} return"
         yield "block", f"{match} drop"
-    elif effect.reset:
-        yield "count_blocked", f"{match} meta l4proto tcp {count} return"
-        yield "block", f"{match} meta l4proto tcp reject with tcp reset"
+    for segments in on_connections if effect.reset else ():
+        # Where a connection has ended already, its two ends respond to `idle_connections` with SYN-ACK and RST.
+        is_real = "tcp flags & (syn | ack) != syn | ack tcp flags & rst == 0"
+        yield "count_blocked", f"{segments} {is_real} {count} return"
+        yield "block", f"{segments} reject with tcp reset"
+    for segments in on_connections if effect.silence else ():
+        yield "count_blocked", f"{segments} tcp flags & (syn | ack) == syn add @new_{active.token} {{ ct id }}"
+        yield "count_blocked", f"{segments} ct id != @new_{active.token} {count} return"
+        yield "block", f"{segments} ct id != @new_{active.token} drop"
     if effect.loss and route.is_shaped_here:
         yield "lose", f"{match} {random_share(effect.loss)} {count} drop"
         yield "lose", f"{match} return"

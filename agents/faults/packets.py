@@ -6,14 +6,18 @@ import asyncio
 import contextlib
 import secrets
 import socket
+import time
 from collections.abc import Iterator
 from ipaddress import IPv4Address
 from pathlib import Path
 from typing import Final
 
-from agents.faults import packet_rules
+import msgspec
+
+from agents.faults import idle_connections, packet_rules
 from agents.faults.packet_rules import ROUTES_MAX, ActiveFault, Route, find_relays, find_routes
 from agents.faults.protocol import NetworkFault
+from agents.network import files
 from agents.network.kernel_modules import FAULT_MODULES, run_nft
 from agents.network.manager import NodeNetwork
 from agents.network.netfilter import ShaperProcess, read_counters
@@ -22,7 +26,7 @@ from agents.network.shaper import Rule
 from agents.prestart.hooks import Launch, NodeFault
 from agents.sandboxer.linux import firewall
 from agents.sandboxer.linux.network import bridge_name
-from cluster.faults.effects import Pair
+from cluster.faults.effects import DNS, Pair
 from scheduler.model.agent_protocol import Key
 
 FAULTS_MAX: Final = 64
@@ -44,6 +48,7 @@ class PacketFaults:
         """The faults that may still have objects in the table."""
         self._applied: object = None
         """What the table was made from, or None if its state is unknown."""
+        self._failing_dns: dict[str, float] = {}
         self._shaper: ShaperProcess | None = None
         self._lock = asyncio.Lock()
 
@@ -76,6 +81,11 @@ class PacketFaults:
                 await self._apply()
                 if not _renew(active):
                     raise OSError("cannot start the fault's lease, because packets to 127.0.0.1 miss its rule")
+                active.expires_s = time.monotonic() + ttl_ms / 1000
+                await self._save_failing_dns()
+                # Also at a renewal, because another fault may have dropped the packets.
+                if fault.effect.reset and self._network.workloads:
+                    await asyncio.to_thread(idle_connections.provoke, active)
             except OSError:
                 if is_new:
                     with contextlib.suppress(OSError):
@@ -128,6 +138,7 @@ class PacketFaults:
     async def _follow_workloads(self) -> None:
         async with self._lock:
             await self._apply()
+            await self._save_failing_dns()
 
     def _check_table(self, active: ActiveFault) -> None:
         if not _renew(active) and self._applied is not None:
@@ -146,7 +157,21 @@ class PacketFaults:
 
     async def _heal(self, *fault_ids: str) -> None:
         self._healed += map(self._faults.pop, fault_ids)
+        await self._save_failing_dns()
         await self._apply()
+
+    async def _save_failing_dns(self) -> None:
+        """Tell the DNS server whose queries must fail. The rules cannot: the kernel limits the rate of ICMP errors."""
+        failing = {
+            str(route.target): active.expires_s
+            for active in sorted(self._faults.values(), key=lambda active: active.expires_s)
+            for route in active.routes
+            if active.fault.effect.cut and DNS in route.link
+        }
+        if failing != self._failing_dns:
+            path = Path(firewall.state_path(self._bridge, firewall.FAILING_DNS))
+            await asyncio.to_thread(files.replace_file, path, msgspec.json.encode(failing))
+            self._failing_dns = failing
 
     async def _apply(self) -> None:
         """Bring the shaper and the table up to date, unless nothing has changed."""
@@ -170,8 +195,11 @@ class PacketFaults:
         if wanted == self._applied:
             return
         self._applied = None
-        faults = [(active, find_routes(active.fault, node, workloads, others)) for active in self._faults.values()]
-        needs_shaper = any(active.fault.effect.holds_packets for active in self._faults.values())
+        for active in self._faults.values():
+            active.routes = find_routes(active.fault, node, workloads, others)
+        faults = [(active, active.routes) for active in self._faults.values()]
+        # The shaper's start takes longer than the rest of an injection. An empty node leaves it to `prestart`.
+        needs_shaper = bool(workloads) and any(active.fault.effect.holds_packets for active in self._faults.values())
         if needs_shaper and self._shaper is None:
             self._shaper = await ShaperProcess.start()
         try:
@@ -228,6 +256,10 @@ def _shaper_rules(active: ActiveFault, routes: list[Route], node: Node) -> Itera
             source_ports=[port for _, port in route.source.host_ports],
             target_ports=[port for _, port in route.target.host_ports],
         )
+        if effect.port and not (rule.source_ports or rule.target_ports):
+            # The packets to other ports may be in the queue too, for another fault.
+            yield from (rule._replace(source_ports=[effect.port]), rule._replace(target_ports=[effect.port]))
+            continue
         yield rule
         if rule.target_ports:  # a flow's first packet has been masqueraded already
             own = int(IPv4Address(node.private_address or node.address))

@@ -255,6 +255,10 @@ class LocalAllocation(Struct, frozen=True):
     pull: PullState | None = None
     is_fenced: bool = False
     """Whether it has exited because its node's lease expired."""
+    pid: int = 0
+    """The main process while it runs, in its node's PID namespace."""
+    exits: int = 0
+    """How often any of its containers has exited within the attempt."""
 
 
 class NodeReport(Struct, frozen=True):

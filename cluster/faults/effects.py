@@ -21,6 +21,8 @@ Pair = tuple[str, str]
 
 Between workloads, an end is an allocation (its ID contains "/") or a node, which stands for all its workloads.
 """
+DNS = "DNS"
+"""As the first end of a link, the DNS server of the other end's node. A cut makes it respond with SERVFAIL."""
 
 
 class LinkEffect(Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -34,6 +36,8 @@ class LinkEffect(Struct, frozen=True, kw_only=True, omit_defaults=True):
         bytes_per_s: A bandwidth limit, or 0 for none.
         reset: Reset the connections between the two ends, both existing and new ones.
         hold: Keep the traffic from its receiver, and deliver it when the effect ends.
+        silence: Drop the packets of the TCP connections that were open when the effect began.
+        port: Affect only the connections to this port, or all with 0. It is the port on which the server listens.
     """
 
     cut: bool = False
@@ -43,6 +47,8 @@ class LinkEffect(Struct, frozen=True, kw_only=True, omit_defaults=True):
     bytes_per_s: int = 0
     reset: bool = False
     hold: bool = False
+    silence: bool = False
+    port: int = 0
 
     @property
     def holds_packets(self) -> bool:
@@ -50,7 +56,11 @@ class LinkEffect(Struct, frozen=True, kw_only=True, omit_defaults=True):
         return bool(self.latency_ms or self.jitter_ms or self.bytes_per_s)
 
     def combined(self, other: LinkEffect) -> LinkEffect:
-        """Return both effects together: delays add up, losses are independent, and the lower bandwidth applies."""
+        """Return both effects together: delays add up, losses are independent, and the lower bandwidth applies.
+
+        The result has a port only if every effect that does something has the same one.
+        """
+        ports = {effect.port for effect in (self, other) if effect != LinkEffect()}
         return LinkEffect(
             cut=self.cut or other.cut,
             latency_ms=self.latency_ms + other.latency_ms,
@@ -59,6 +69,8 @@ class LinkEffect(Struct, frozen=True, kw_only=True, omit_defaults=True):
             bytes_per_s=min(filter(None, (self.bytes_per_s, other.bytes_per_s)), default=0),
             reset=self.reset or other.reset,
             hold=self.hold or other.hold,
+            silence=self.silence or other.silence,
+            port=ports.pop() if len(ports) == 1 else 0,
         )
 
 

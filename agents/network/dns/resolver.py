@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 import socket
 import sys
+import time
 from ipaddress import IPv4Network
 from pathlib import Path
 from typing import Final
@@ -25,6 +26,7 @@ from agents.network.dns.resolver_launcher import ResolverOptions
 from agents.network.dns.server import DnsServer
 from agents.network.files import CatalogReader, read_workloads
 from agents.network.policy import LocalWorkload
+from agents.sandboxer.linux.firewall import FAILING_DNS
 from cluster.runtime.compat import patch_asyncio_timeout
 
 CHECK_INTERVAL_S: Final = 1.0
@@ -35,6 +37,7 @@ class Resolver:
 
     def __init__(self, options: ResolverOptions) -> None:
         self._workloads_file = Path(options.workloads_file)
+        self._failing_file = self._workloads_file.with_suffix(f".{FAILING_DNS}")
         self._reader = CatalogReader(Path(options.catalog_file))
         self._zone = Zone(options.gateway)
         self._workload_at: dict[str, LocalWorkload] = {}
@@ -63,6 +66,10 @@ class Resolver:
 
     def resolve(self, query: dns.message.Message, client: str) -> dns.message.Message | None:
         """See `server.Resolve`."""
+        if self._must_fail(client):
+            failure = dns.message.make_response(query, recursion_available=True)
+            failure.set_rcode(dns.rcode.SERVFAIL)
+            return failure
         self.refresh()
         namespace = self.namespace_of(client)
         response = self._zone.answer(query, namespace, self._workload_at.get(client))
@@ -70,6 +77,13 @@ class Resolver:
             return response
         is_certain = self.lookups.is_followed(self._zone.topics(query, namespace), namespace)
         return response if is_certain else unknown_response(query)
+
+    def _must_fail(self, client: str) -> bool:
+        try:
+            until_s = msgspec.json.decode(self._failing_file.read_bytes(), type=dict[str, float])
+        except (OSError, msgspec.MsgspecError):  # the file exists only on a node that has had such a fault
+            return False
+        return time.monotonic() < until_s.get(client, 0)
 
     def namespace_of(self, client: str) -> str:
         """Return the namespace of the workload with an address."""

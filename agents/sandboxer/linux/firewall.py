@@ -23,6 +23,8 @@ LOOKUPS: Final = "lookups"
 RESOLVER_LOG: Final = "log"
 FAULTS: Final = "faults"
 """The node may have a `fault_table`."""
+FAILING_DNS: Final = "failing-dns"
+"""The workloads whose DNS queries a fault makes fail: in JSON, the monotonic time of its end, by address."""
 INTERFACE_SETTINGS: Final = "/proc/sys/net/ipv4/conf"
 ENABLED_BY_SKERRY: Final = "2"
 """The kernel forwards if ``forwarding`` is not 0. This value tells every agent on the machine that the setting is ours
@@ -128,7 +130,7 @@ def remove(bridge: str) -> None:
     stop_resolver(bridge)
     close_firewall(bridge)
     _delete_table(f"inet {bridge}")
-    for suffix in (LOOKUPS, RESOLVER_LOG, "json.new", "json"):
+    for suffix in (LOOKUPS, RESOLVER_LOG, FAILING_DNS, "json.new", "json"):
         with contextlib.suppress(FileNotFoundError):
             os.unlink(state_path(bridge, suffix))
 

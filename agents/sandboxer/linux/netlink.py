@@ -29,6 +29,7 @@ _ADDRESS, _LOCAL = 1, 2
 _DESTINATION, _OUTPUT, _GATEWAY = 1, 4, 5
 _MAIN_TABLE, _STATIC, _UNICAST = 254, 4, 1
 _NETLINK_NETFILTER: Final = 12
+_GET_FLOWS: Final = 0x101
 _UP: Final = 1
 _CLONED: Final = 0x200
 _UNIVERSE, _LINK_SCOPE = 0, 253
@@ -67,10 +68,13 @@ class Netlink:
 
     The socket stays in the network namespace where it was opened. A workload's process can therefore open one, unshare,
     and then configure both ends of its veth pair without the sandboxer's help.
+
+    With `netfilter`, it talks to netfilter instead, and only `flows` works.
     """
 
-    def __init__(self) -> None:
-        self._socket = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, 0)
+    def __init__(self, *, netfilter: bool = False) -> None:
+        protocol = _NETLINK_NETFILTER if netfilter else 0
+        self._socket = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, protocol)
         self._socket.settimeout(_TIMEOUT_S)
         self._socket.bind((0, 0))
         self._sequence = 0
@@ -201,6 +205,11 @@ class Netlink:
                 is_unreachable = kind in (_BLACKHOLE, _UNREACHABLE, _PROHIBIT)
                 found.append(Route(network, index, metric, kind in (_LOCAL_ROUTE, _BROADCAST), is_unreachable))
         return found
+
+    def flows(self) -> list[dict[int, bytes]]:
+        """Return the attributes of each IPv4 flow that conntrack knows."""
+        header = struct.pack("=B3x", socket.AF_INET)
+        return [dict(attributes(flow[len(header) :])) for flow in self._dump(_GET_FLOWS, header)]
 
     def _request(self, kind: int, flags: int, body: bytes) -> None:
         self._send(kind, _REQUEST | _ACK | flags, body)

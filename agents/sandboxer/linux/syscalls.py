@@ -37,6 +37,7 @@ MS_REMOUNT: Final = 0x20
 MS_MOVE: Final = 0x2000
 MS_REC: Final = 0x4000
 MS_PRIVATE: Final = 0x4_0000
+MS_SLAVE: Final = 0x8_0000
 PR_SET_PDEATHSIG: Final = 1
 PR_SET_DUMPABLE: Final = 4
 PR_SET_NAME: Final = 15

@@ -287,9 +287,9 @@ def test_cut_stalls_open_connections_until_the_heal_and_reset_ends_them(world: W
     assert world.heal("cut")[FAR, CLIENT] > 0
     assert caller.recv(9) == b"reply"
     world.put("reset", LinkEffect(reset=True), (CLIENT, FAR))
-    caller.send(b"request")
-    with pytest.raises(ConnectionResetError):
-        caller.recv(9)
+    for idle_end in (caller, accepted):
+        with pytest.raises(ConnectionResetError):
+            idle_end.recv(9)
     with world.far.namespace.entered(), socket.create_server(("", PORT)):
         assert (world.client.connect(VIP, PORT), world.near.connect(VIP, PORT)) == ("refused", "open")
     assert len(send(world.client, world.far)) == 5
