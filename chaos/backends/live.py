@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -177,13 +177,22 @@ class LiveEvents:
 
     async def follow(self, kind: str) -> AsyncGenerator[Event]:
         """Yield the events of a kind that any process traces from now on."""
-        await self._collect()
-        tail = await asyncio.to_thread(TraceTail, self._cluster.trace, kind)
+        read = await self.tail(kind)
         while True:
             await asyncio.sleep(FOLLOW_INTERVAL_S)
-            await self._collect()
-            for event in await asyncio.to_thread(tail.read):
+            for event in await read():
                 yield event
+
+    async def tail(self, *kinds: str) -> Callable[[], Awaitable[list[Event]]]:
+        """See `LiveEventFeed.tail`."""
+        await self._collect()
+        tail = await asyncio.to_thread(TraceTail, self._cluster.trace, *kinds)
+
+        async def read() -> list[Event]:
+            await self._collect()
+            return await asyncio.to_thread(tail.read_all)
+
+        return read
 
     async def _collect(self) -> None:
         async with self._collecting:

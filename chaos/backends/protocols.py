@@ -5,7 +5,7 @@ There are two implementations: one for real processes and one for the simulator.
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import Any, Literal, Protocol, TypeVar
 
@@ -439,7 +439,7 @@ class Workloads(Protocol):
         See `agents.faults.tunnels` for the channel's messages.
 
         Raises:
-            ConnectionError: One of the two is down.
+            ConnectionError: One of the two is down, or `via` is paused.
             ChaosError: Skerry cannot relay the connection.
         """
         ...
@@ -500,6 +500,14 @@ class EventFeed(Protocol):
         ...
 
 
+class LiveEventFeed(EventFeed, Protocol):
+    """The trace files of a live cluster."""
+
+    async def tail(self, *kinds: str) -> Callable[[], Awaitable[list[Event]]]:
+        """Return a function that reads the events of these kinds since its last call, or since now."""
+        ...
+
+
 class Backend(Struct, frozen=True):
     """The handles that a scenario needs on one cluster."""
 
@@ -522,3 +530,4 @@ class LiveBackend(Backend, frozen=True):
     api: LiveApi
     links: LiveLinks
     nodes: LiveNodes
+    events: LiveEventFeed | None = None

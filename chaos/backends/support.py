@@ -21,7 +21,7 @@ POWER_EFFECTS: Final = ("powered_off", "flip_bit", "wipe")
 _ON_MACHINES: Final = (*PROCESS_EFFECTS, *CLOCK_EFFECTS, *SYNC_EFFECTS, *POWER_EFFECTS)
 
 ON_NODES: Final = {
-    "sim": _ALL_EFFECTS - {"files"},  # only a workload's files can be chosen
+    "sim": _ALL_EFFECTS - {"files", "silence", "port"},  # these exist only for real workloads
     "proxy": frozenset(("cut", "reset", *_SHAPING, *_ON_MACHINES)),
     "netns": frozenset(("cut", "loss", *_SHAPING, *_ON_MACHINES)),
 }
@@ -32,6 +32,6 @@ ON_DISKS: Final = frozenset(
     ("powered_off", "disk_full", "wipe", "flip_bit", "files", "sync_latency_ms", "disk_hung", "fail_write")
 )
 """The effects on the disks of allocations. Only the members of a scenario's system can take them."""
-ON_WORKLOADS: Final = frozenset(("cut", "loss", "reset", *_SHAPING, "killed", "stopped", "paused", *ON_DISKS))
+ON_WORKLOADS: Final = frozenset(("cut", "loss", "reset", "silence", "port", *_SHAPING, *PROCESS_EFFECTS, *ON_DISKS))
 WORKLOAD_BACKENDS: Final = ("proxy", "netns")
 """The backends that run real workloads. Agents apply the effects, so both backends have the same ones."""

@@ -574,9 +574,11 @@ class AgentWorkloads:
         if not all(map(self._is_up, ends)):
             raise ConnectionRefusedError
         source, target = (self._known()[end] for end in ends)
+        if via and source.state == "paused":  # the agent would hold the socket, and go on using it
+            raise ConnectionRefusedError
         failure = f"cannot relay a connection to {allocation}"
         if via and not (source.address and target.address):
-            raise ChaosError(f"{failure} from {via}: one of them uses the host's network", hint="omit via")
+            raise ChaosError(f"{failure} from {via}: one of them uses the host's network", hint='pass via="node"')
         try:
             return await self._agents[source.node].dial(wire.Dial(source.id, port, target.address if via else ""))
         except DialRefused as error:

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from chaos.faults.registry import FAULTS
 from chaos.trace.events import Event, Trace
@@ -16,7 +17,7 @@ from chaos.trace.members import member_links, member_name, member_roles, members
 from chaos.trace.processes import interruptions
 from chaos.trace.reachability import shape_of
 from chaos.trace.sentence import duration, format_bytes, join_names, join_some, pluralise
-from cluster.faults.effects import LinkEffect, NodeEffect, Pair
+from cluster.faults.effects import DNS, LinkEffect, NodeEffect, Pair
 
 TOGETHER_MS = 250
 """Toxics and heals that follow each other within this time share a sentence. Shorter network states are skipped."""
@@ -64,7 +65,7 @@ def described_faults(trace: Trace) -> list[DescribedFault]:
             name = _fault_name(trace, interval)
             text = f"{name[0].upper()}{name[1:]} failed to apply, and took effect in part or not at all"
             found.append(DescribedFault(text, name, (interval,)))
-        elif not interval.on_links:
+        elif not interval.on_links or any(DNS in link for link in interval.workload_links):
             found.append(_machine_fault(trace, interval))
         elif _is_flap(interval):
             flaps.setdefault(interval.fault.text("part_of"), []).append(interval)
@@ -86,7 +87,7 @@ def _added_together(one: FaultInterval, other: FaultInterval) -> bool:
 
 
 def _machine_fault(trace: Trace, interval: FaultInterval) -> DescribedFault:
-    """Describe a fault on a process, clock or disk, from the sentence template of its kind."""
+    """Describe a fault on a process, a clock, a disk or DNS, from the sentence template of its kind."""
     labels = _member_labels(members_at(trace, interval.fault, interval.fault.ms))
     offset_ms, drift_ppm = interval.node_effect.clock_offset_ms, interval.node_effect.clock_drift_ppm
     sentence = FAULTS[interval.kind].sentence if interval.kind in FAULTS else ""
@@ -102,7 +103,7 @@ def _machine_fault(trace: Trace, interval: FaultInterval) -> DescribedFault:
         label=interval.fault.text("label"),
         node=_names([labels.get(node, node) for node in interval.nodes], leader_at(trace, interval.fault)),
         cpu_millicores=interval.action.cpu_millicores,
-        latency=duration(interval.node_effect.sync_latency_ms),
+        latency=duration(interval.node_effect.sync_latency_ms or interval.link_effect.latency_ms),
         offset=f"{duration(abs(offset_ms))} {'back' if offset_ms < 0 else 'ahead'}",
         drift=f"{abs(drift_ppm) / 10_000:.3g}% {'slow' if drift_ppm < 0 else 'fast'}",
     )
@@ -146,6 +147,9 @@ def _network_fault(trace: Trace, burst: list[FaultInterval]) -> DescribedFault:
 
 
 def _describe_links(fault: FaultInterval, links: Collection[Pair], leader: str) -> str:
+    if port := fault.link_effect.port:
+        state = replace(fault, link_effect=replace(fault.link_effect, port=0)).link_state
+        return f"Traffic on port {port} {routes(links, leader)} {_effect(state) or f'got a {fault.kind} fault'}"
     if fault.link_state == HEALTHY:
         return f"Traffic {routes(links, leader)} got a {fault.kind} {'toxic' if fault.is_toxic else 'fault'}"
     if fault.link_state != LinkEffect(cut=True):
@@ -177,6 +181,10 @@ def _effect(state: LinkEffect) -> str:
         return "was blocked by resetting every connection" if state.cut else "had its connections reset repeatedly"
     if state.hold:
         return "was held back"
+    if state.silence:
+        return "was dropped on the connections that were open, but not on new ones"
+    if state.cut:
+        return "was dropped"
     clauses = []
     if state.latency_ms:
         jitter = f" ± {duration(state.jitter_ms)}" if state.jitter_ms else ""

@@ -459,8 +459,10 @@ class Engine:
 
     async def _current_members(self, faults: Sequence[ScheduledFault]) -> tuple[Member, ...]:
         selectors = [selector for fault in faults for selector in fault.step.selectors]
-        if self._members is None or not job_selectors(selectors):
+        if self._members is None:
             return ()
+        if not job_selectors(selectors):  # a fault on nodes also counts a test's packets apart
+            return tuple(member for member in self._members.members if member.is_test)
         await self._members.wait_for(selectors)
         return self._members.members
 

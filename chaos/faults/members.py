@@ -70,6 +70,7 @@ class MemberWatcher:
         self._tracer = tracer
         self._run = run
         self._watched = set(self.jobs)
+        self._test = ""
         self._allocations: list[Allocation] = []
         self._roles: dict[str, tuple[tuple[int, int] | None, tuple[str, ...]]] = {}
         """The incarnation of each allocation that was last probed, or None after a pause, and the roles found."""
@@ -102,6 +103,11 @@ class MemberWatcher:
         """Make further jobs, given by their IDs, a part of the system."""
         self.jobs = self.jobs.union(jobs)
         self._watched |= self.jobs
+
+    def add_test(self, allocation: str) -> None:
+        """Watch the allocation that stands for a test. It is no part of the system, and has no roles."""
+        self._test = allocation
+        self._watched.add(job_of(allocation))
 
     def uptime_s(self, allocation: str, incarnation: tuple[int, int]) -> float:
         """Return the time since a refresh first found this incarnation running, or 0."""
@@ -143,7 +149,7 @@ class MemberWatcher:
         for allocation in self._allocations:
             if allocation.state == "paused" and allocation.id in self._roles:  # it may lose its roles meanwhile
                 self._roles[allocation.id] = (None, self._roles[allocation.id][1])
-        probed = running if probe and self._probes else []
+        probed = [allocation for allocation in running if allocation.id != self._test] if probe and self._probes else []
         # A new allocation is first traced with its roles, so that its lane does not begin with a change of role.
         self._trace(
             allocation for allocation in self._allocations if allocation.id in self._traced or allocation not in probed
@@ -308,6 +314,7 @@ class MemberWatcher:
             roles if current else (),
             allocation.restarts,
             allocation.bridge_error,
+            is_test=allocation.id == self._test,
         )
 
     def _trace(self, allocations: Iterable[Allocation], gained: Sequence[str] = ()) -> None:
@@ -315,7 +322,7 @@ class MemberWatcher:
             if self._is_watched(member.id) and self._traced.get(member.id) != member:
                 self._traced[member.id] = member
                 fields = asdict(member) | {"roles": list(member.roles)} | ({"gained": list(gained)} if gained else {})
-                del fields["bridge_error"]  # it describes the node
+                del fields["bridge_error"], fields["is_test"]  # these describe the node and the run
                 self._tracer.emit("member", run=self._run, allocation=fields.pop("id"), **fields)
 
 

@@ -10,7 +10,7 @@ import msgspec
 
 from chaos.backends.link_matrix import both_ways, is_allocation, towards
 from chaos.faults.base import Draw, Fault, Selectors
-from cluster.faults.effects import LinkEffect, Pair
+from cluster.faults.effects import DNS, LinkEffect, Pair
 
 RESET_PULSE_S: Final = 0.04
 """How long a periodic `reset` holds each time. It is below the shortest period."""
@@ -26,7 +26,7 @@ class NetworkFault(Fault, frozen=True):
 
     group = "network"
     lasts = "long"
-    options: ClassVar[tuple[str, ...]] = ("traffic",)
+    options: ClassVar[tuple[str, ...]] = ("traffic", "port")
 
     def link_effect(self) -> LinkEffect:
         """Return what is done to each of the links."""
@@ -111,7 +111,7 @@ class DropOutbound(NetworkFault, frozen=True):
 
 
 class Refuse(NetworkFault, frozen=True):
-    """Reset the target's connections to other nodes, and refuse new ones."""
+    """Reset the target's connections to other nodes, also idle ones, and refuse new ones."""
 
     name = "refuse"
 
@@ -181,7 +181,7 @@ class Partition(_Split, frozen=True):
     """Drop all traffic between the groups. Other nodes keep their links."""
 
     name = "partition"
-    options = ("bridge", "traffic")
+    options = ("bridge", "traffic", "port")
 
 
 class OneWayPartition(_Split, frozen=True):
@@ -307,3 +307,51 @@ class Reset(DirectedFault, frozen=True):
 
     def cycle_s(self) -> tuple[float, float] | None:
         return (RESET_PULSE_S, self.period_ms / 1000 - RESET_PULSE_S) if self.period_ms else None
+
+
+class Silence(DirectedFault, frozen=True):
+    """Drop the packets of the TCP connections that are open now, like a NAT that has forgotten them. New ones work."""
+
+    name = "silence"
+    options = ("port",)
+
+    def link_effect(self) -> LinkEffect:
+        return LinkEffect(silence=True)
+
+    def example_selectors(self) -> Selectors:
+        return {"target": "job:db"}
+
+
+class DnsFault(NetworkFault, frozen=True):
+    """A fault on the responses that allocations get from their nodes' DNS servers."""
+
+    options = ()
+
+    @property
+    def backends(self) -> tuple[str, ...]:
+        return ()
+
+    def workload_links(self, groups: Groups, agents: Sequence[str]) -> tuple[Pair, ...]:
+        return towards([DNS], groups[0])
+
+    def example_selectors(self) -> Selectors:
+        return {"target": "job:web"}
+
+
+class FailingDns(DnsFault, frozen=True):
+    """Answer the target's DNS queries with SERVFAIL."""
+
+    name = "failing-dns"
+    sentence = "The DNS queries of {node} began to fail"
+
+
+class SlowDns(DnsFault, frozen=True):
+    """Delay the responses to the target's DNS queries."""
+
+    name = "slow-dns"
+    sentence = "The DNS queries of {node} began to take {latency} longer"
+    values = {"latency": ("2s", "200ms", "6s")}
+    latency_ms: int
+
+    def link_effect(self) -> LinkEffect:
+        return LinkEffect(latency_ms=self.latency_ms)

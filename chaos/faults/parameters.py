@@ -175,6 +175,11 @@ PARAMETERS: Final = {
             "Affect only the agents' links to replicas (control), or only links between their workloads (workloads).",
             _traffic,
         ),
+        Parameter(
+            "port",
+            "Between workloads, affect only the connections to this port, on which the server itself listens.",
+            _integer(1, 65_535),
+        ),
         Parameter("offset", "How far the wall clock jumps, such as 30s or -30s.", _offset, "ms"),
         Parameter(
             "drift",

@@ -22,7 +22,7 @@ from chaos.faults.resolution import ResolvedFault, list_names
 from chaos.trace.events import Trace
 from chaos.trace.faults import fault_intervals
 from chaos.trace.members import job_of, member_name
-from cluster.faults.effects import LinkEffect, NodeEvidence, Pair
+from cluster.faults.effects import DNS, LinkEffect, NodeEvidence, Pair
 
 LINES_MAX: Final = 12
 NO_SYNC: Final = "no sync was called (plain and O_DSYNC writes and asynchronous I/O are not affected)"
@@ -90,6 +90,10 @@ class Proof:
         self._disks |= evidence.disks
         self._proven.update(evidence.disks)
         self._proven -= {allocation for allocation, proof in evidence.disks.items() if proof.is_idle}
+
+    def has_touched(self, allocation: str) -> bool:
+        """Return whether a packet or process was counted for an allocation that the fault's links or targets name."""
+        return allocation in self._proven
 
     def describe_disks(self, allocation: str) -> str:
         """Say what the fault did to the disks of one allocation, or return ""."""
@@ -264,6 +268,8 @@ class Proof:
 
     def _count_problem(self) -> str:
         """Check that the fault affected some packets, processes or syncs of workloads, if it had to."""
+        if self._fault.may_be_idle:
+            return ""
         if self.touched or self._disks:
             return self._not_proven_for(self._unproven_parts)
         if not self._fault.workloads_only:
@@ -271,6 +277,8 @@ class Proof:
                 return f"{self.description} touched nothing of the system: it affected only control links"
             return ""  # it tests Skerry itself, and `idle_cuts` judges its control links
         cause = "no packet was sent on its links" if self._fault.effect else "no process was running"
+        if DNS in self._ends:
+            cause = "no name was looked up"
         if self._fault.definition.on_syncs:
             cause = NO_SYNC
         return f"{self.description} touched nothing" + ("" if self._is_baseline else f": {cause}")
@@ -349,7 +357,7 @@ def idle_cuts(trace: Trace, proofs: Iterable[Proof]) -> tuple[list[str], list[st
         counted = [(link, size) for phase in proof.phases for link, size in arrived[phase].items()]
         busy_nodes = {node for link, size in counted if size for node in link}
         idle_nodes = {node for link, _ in counted for node in link} - busy_nodes
-        if counted and not busy_nodes and not proof.touched:
+        if counted and not busy_nodes and not proof.touched and not proof.fault.may_be_idle:
             cuts_only_agents = not any(replicas.issuperset(link) for link in proof.control_links)
             spared_replicas = replicas.difference(*proof.control_links)
             text = f"{proof.description} touched nothing: no traffic was sent on its links"

@@ -10,7 +10,7 @@ from chaos.errors import FaultUnsupported, ScenarioInvalid, did_you_mean
 from chaos.faults import admin, clock, consensus, disk, network, process, windows
 from chaos.faults.base import Fault
 
-# Seeds draw faults by their position here, so changing this list changes every seed's schedule.
+# Seeds draw the simulator's faults by their position here, so adding or moving one changes every seed's schedule.
 _KINDS: Final[tuple[type[Fault], ...]] = (
     network.Partition,
     network.OneWayPartition,
@@ -28,6 +28,9 @@ _KINDS: Final[tuple[type[Fault], ...]] = (
     network.Bandwidth,
     network.Reset,
     network.Refuse,
+    network.Silence,
+    network.FailingDns,
+    network.SlowDns,
     process.Kill,
     process.Pause,
     process.Restart,
@@ -77,6 +80,8 @@ _SYNONYMS: Final = {
     "network-partition": "partition",
     "blackhole": "isolate",
     "disconnect": "isolate",
+    "half-open": "silence",
+    "dns": "failing-dns",
     "crash": "kill",
     "stop": "kill",
     "freeze": "pause",

@@ -46,6 +46,7 @@ class ResolvedFault(Struct, frozen=True):
         exits: The members that a command shuts down on purpose.
         removes: Those that it takes out of the system for good.
         may_mean_members: It selects only Skerry's replicas, in words that also fit a user's system, such as ``leader``.
+        port, may_be_idle: Those of its `Step`.
     """
 
     id: str
@@ -59,6 +60,8 @@ class ResolvedFault(Struct, frozen=True):
     exits: tuple[str, ...] = ()
     removes: tuple[str, ...] = ()
     may_mean_members: bool = False
+    port: int = 0
+    may_be_idle: bool = False
 
     @property
     def is_admin(self) -> bool:
@@ -80,7 +83,9 @@ class ResolvedFault(Struct, frozen=True):
     @property
     def effect(self) -> LinkEffect | None:
         """The effect on each link. None unless it is a network fault."""
-        return self.definition.link_effect() if isinstance(self.definition, NetworkFault) else None
+        if not isinstance(self.definition, NetworkFault):
+            return None
+        return replace(self.definition.link_effect(), port=self.port)
 
 
 def uses_leader(step: Step) -> bool:
@@ -121,12 +126,15 @@ def _resolve(fault: ScheduledFault, roles: Roles, matrix: LinkMatrix, rng: Rando
     step, spec = fault.step, fault.step.definition
     if isinstance(spec, AdminFault):
         return _resolve_admin(fault, spec, roles, rng, picked)
+    with_members = roles
     if not job_selectors(step.selectors):
         roles = replace(roles, members=())  # so that `rest` means replicas
     bridge = resolve(step.bridge, roles, rng, picked=picked) if step.bridge else ()
     groups, subject = _groups(step, bridge, roles, rng, picked)
     selection = _selection(step, groups, bridge, roles) if roles.members else None
     nodes = groups[0]
+    if not isinstance(spec, NetworkFault):
+        _refuse_test(spec, nodes, roles)
     values = ", ".join(f"{name} {value}" for name, value in step.parameters.items() if PARAMETERS[name].parse)
     description = " ".join(filter(None, (spec.name, subject, values and f"({values})")))
     if spec.acts_on != "node" and not step.workloads_only:
@@ -141,12 +149,13 @@ def _resolve(fault: ScheduledFault, roles: Roles, matrix: LinkMatrix, rng: Rando
     )
     if not isinstance(spec, NetworkFault):
         return replace(resolved, workloads_only=step.workloads_only)
-    links, between_workloads = _links(spec, step, groups, roles, matrix)
+    links, between_workloads = _links(spec, step, groups, with_members, matrix)
     if not links and not between_workloads:
         hint = "the cluster has nothing on the other side"
         if spec.name == "ring":
             hint = "a ring needs at least four replicas, agents or allocations"
         raise SelectorUnresolved(f"{description} affects no link", hint=hint)
+    resolved = replace(resolved, port=int(step.port or 0), may_be_idle=step.may_be_idle)
     return replace(resolved, links=links, workload_links=between_workloads, workloads_only=not links)
 
 
@@ -157,17 +166,26 @@ def _resolve_admin(
     # A selector that is written twice means the same members, even if it is a sample.
     chosen = {selector: resolve(selector, roles, rng, picked=picked) for selector in dict.fromkeys(step.selectors)}
     targets, exits, removes = (chosen.get(selector or "", ()) for selector in (step.target, step.exits, step.removes))
+    _refuse_test(spec, targets, roles)
     subject = f"{list_names(targets)} ({spec.label})" if targets else spec.label
     return ResolvedFault(
         fault.id, spec, f"{spec.name} {subject}", [targets], workloads_only=True, exits=exits, removes=removes
     )
 
 
+def _refuse_test(fault: Fault, targets: Sequence[str], roles: Roles) -> None:
+    if any(member.is_test and member.id in targets for member in roles.members):
+        raise SelectorUnresolved(
+            f"{fault.name} cannot reach the test, which is a member only of the network",
+            hint="use a network fault, or run the client as a job of the system",
+        )
+
+
 def _selection(step: Step, groups: Sequence[Sequence[str]], bridge: Sequence[str], roles: Roles) -> Selection:
     fault = step.definition
 
     def links(current: Sequence[Sequence[str]]) -> tuple[Pair, ...]:
-        return fault.workload_links(current[1:], _agents(roles)) if isinstance(fault, NetworkFault) else ()
+        return _workload_links(fault, current[1:], roles) if isinstance(fault, NetworkFault) else ()
 
     # The bridge comes first, because its members belong to no side even if they match one.
     selectors = (step.bridge or "", *(step.groups or step.selectors))
@@ -189,7 +207,19 @@ def _links(
             raise _host_network_error(member)
     replicas = sorted({*roles.replicas, *(listener for _, listener in matrix.dialled)})
     control = () if step.workloads_only else matrix.existing(fault.links(groups, (*replicas, *roles.agents)))
-    return tuple(control), () if step.traffic == "control" else fault.workload_links(groups, _agents(roles))
+    return tuple(control), () if step.traffic == "control" else _workload_links(fault, groups, roles)
+
+
+def _workload_links(fault: NetworkFault, groups: Sequence[Sequence[str]], roles: Roles) -> tuple[Pair, ...]:
+    """Return the links between workloads. Those of a test come first, so that its packets are counted apart."""
+    links = fault.workload_links(groups, _agents(roles))
+    test = next((member for member in roles.members if member.is_test), None)
+    if test is None:
+        return links
+    of_test = [(test.id, target) for source, target in links if source == test.node and target != test.id]
+    of_test += [(source, test.id) for source, target in links if target == test.node and source != test.id]
+    named = [link for link in links if test.id in link]
+    return tuple(dict.fromkeys((*of_test, *named, *links)))
 
 
 def _host_network_error(member: Member) -> SelectorUnresolved:

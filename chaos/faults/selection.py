@@ -42,6 +42,7 @@ class Selection:
         self.targets: dict[str, list[str]] = {}
         self.healthy = {member.id for member in roles.members if member.state == "running"}.difference(roles.faulty)
         self._groups = [list(group) for group in groups]
+        self._tests = {member.id for member in roles.members if member.is_test}
         self._links = links
         self._is_disjoint = is_disjoint
         self._jobs: list[tuple[JobSelector, list[str]]] = []
@@ -77,7 +78,7 @@ class Selection:
 
     def extend(self, allocations: Iterable[Allocation]) -> tuple[Pair, ...]:
         """See `FaultScope.extend`."""
-        taken = {name for group in self._groups for name in group}
+        taken = {name for group in self._groups for name in group} | self._tests  # no pattern selects a test
         for allocation in allocations:
             if allocation.id not in taken and (groups := self._groups_of(allocation, taken)):
                 self.added.append(allocation.id)

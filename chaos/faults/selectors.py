@@ -28,6 +28,9 @@ from msgspec import Struct
 
 from chaos.errors import ScenarioInvalid, SelectorUnresolved, did_you_mean
 
+TEST_JOB = "test"
+"""The job whose only allocation lends its network to a test. See `chaos.system.tester`."""
+
 _KEYWORDS = ("leader", "follower", "followers", "replicas", "minority", "majority", "rest")
 _NAMED = re.compile(r"(replica|agent):([a-z][a-z0-9-]{0,30}|[1-9][0-9]{0,3}|\*)")
 _FOLLOWER_COUNT = re.compile(r"[1-9]")
@@ -45,7 +48,10 @@ _PLUS_OUTSIDE_PARENTHESES = re.compile(r"\+(?![^()]*\))")
 
 
 class Member(Struct, frozen=True):
-    """An allocation, with the fields of `chaos.backends.protocols.Allocation` and the roles that probes detected."""
+    """An allocation, with the fields of `chaos.backends.protocols.Allocation` and the roles that probes detected.
+
+    With `is_test`, it stands for a test. Only its own name and ``rest`` select it then.
+    """
 
     id: str
     node: str
@@ -55,6 +61,7 @@ class Member(Struct, frozen=True):
     roles: tuple[str, ...] = ()
     restarts: int = 0
     bridge_error: str = ""
+    is_test: bool = False
 
     @property
     def on_host_network(self) -> bool:
@@ -82,6 +89,8 @@ class JobSelector(Struct, frozen=True):
 
     def matches(self, member: Member) -> bool:
         """Return whether the member is selected."""
+        if member.is_test and self.job != member.id.rpartition(".")[0]:
+            return False
         return self.names(member.id) and self.role in ("", *member.roles) and self.node in ("", member.node)
 
 

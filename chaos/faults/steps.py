@@ -13,6 +13,7 @@ from chaos.backends.support import BACKENDS, WORKLOAD_BACKENDS
 from chaos.errors import FaultUnsupported, ScenarioInvalid, did_you_mean, in_field
 from chaos.faults.base import Fault
 from chaos.faults.clock import ONLY_SKERRY, ONLY_SKERRY_HINT
+from chaos.faults.network import DnsFault
 from chaos.faults.parameters import PARAMETERS, Duration, parse_seconds
 from chaos.faults.registry import FAULTS, check_supported, find_fault
 from chaos.faults.selectors import check_selector, job_selectors, map_terms, parts_of, terms_of
@@ -60,6 +61,7 @@ class Step(
     rate: str | None = None
     period: Duration | None = None
     traffic: str | None = None
+    port: int | str | None = None
     offset: str | None = None
     drift: str | None = None
     after: Duration | None = None
@@ -75,6 +77,8 @@ class Step(
     file: str | None = None
     search: bool = False
     """A search may use this `command` or `apply`: at any time, and without the scenario's other steps."""
+    may_be_idle: bool = False
+    """The run may pass although this network fault met no traffic, as with a cache or an open circuit breaker."""
 
     @property
     def is_admin(self) -> bool:
@@ -154,7 +158,7 @@ class Step(
         parts = terms_of(*self.selectors)
         among_selected = bool(self.groups or self.from_ or self.fault == "ring")
         among_agents = among_selected and all(part.startswith("agent:") for part in parts)
-        return bool(job_selectors(parts)) or self.traffic == "workloads" or among_agents or self.is_admin
+        return bool(job_selectors(parts) or self.port) or self.traffic == "workloads" or among_agents or self.is_admin
 
     @property
     def needs_real_workloads(self) -> bool:
@@ -252,6 +256,8 @@ def check_fault(step: Step, where: str) -> None:
     spec.parse(given, where)
     if step.files and not step.workloads_only:
         raise ScenarioInvalid(f"{where}: files needs a target of allocations", hint="on a replica, the log is hit")
+    if step.may_be_idle and spec.group != "network":
+        raise ScenarioInvalid(f"{where}: only a network fault takes may_be_idle", hint="remove it")
     _check_trigger(step, where)
     _check_member_trigger(step, where)
     for name, selector in step.selector_fields:
@@ -263,6 +269,9 @@ def check_fault(step: Step, where: str) -> None:
         raise ScenarioInvalid(f"{where}: only command and apply take search", hint="a search draws the others itself")
     elif step.workloads_only:
         _check_workload_fault(step, where)
+    elif not spec.backends:
+        hint = f'select allocations, as in target = "{spec.example["target"]}"'
+        raise ScenarioInvalid(f"{where}: fault {spec.name} acts only on workloads", hint=hint)
 
 
 def _with_example(hint: str, spec: Fault, parameter: str) -> str:
@@ -296,7 +305,8 @@ def _check_workload_fault(step: Step, where: str) -> None:
         raise ScenarioInvalid(f'{where}: traffic is "control", but the fault selects no control link', hint=hint)
     if not job_selectors(step.selectors):
         return
-    others = ("job:", "role:", "agent:", "rest") if spec.group == "network" else ("job:", "role:")
+    takes_nodes = spec.group == "network" and not isinstance(spec, DnsFault)
+    others = ("job:", "role:", "agent:", "rest") if takes_nodes else ("job:", "role:")
     for part in terms_of(*step.selectors):
         if not part.startswith(others):
             hint = "use two faults with the same t; a job's own leader is written job:NAME/leader"

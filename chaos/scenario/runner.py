@@ -93,7 +93,7 @@ class Run:
         id: Identifies the run in the trace.
         rng: Source of all random choices.
         say: Called with each line of progress output.
-        driver: A test that takes the place of the schedule and the duration.
+        driver: A test that injects further faults, and whose end takes the place of the duration.
 
     Attributes:
         test: Serves the `driver`.
@@ -125,7 +125,13 @@ class Run:
         if (system := scenario.system) is not None:
             scenario = scenario.in_namespace(id)
             parts = SystemScenario(
-                scenario.bundles(id), scenario.clients, scenario.at, scenario.duration, scenario.seed, scenario.suite
+                scenario.bundles(id),
+                scenario.clients,
+                scenario.at,
+                scenario.duration,
+                scenario.seed,
+                scenario.suite,
+                has_test=driver is not None,
             )
             self.system = SystemExperiment(parts, system, backend, id, say, self.stalls)
             applied_jobs = [job for file, bundle in parts.bundles.items() if file for job in bundle.jobs]

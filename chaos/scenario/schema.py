@@ -28,7 +28,7 @@ from chaos.faults.clock import ONLY_SKERRY, ONLY_SKERRY_HINT
 from chaos.faults.parameters import Duration, Rate, parse_rate
 from chaos.faults.parameters import parse_seconds as parse_seconds
 from chaos.faults.registry import FAULTS
-from chaos.faults.selectors import check_role, check_selector, in_namespace, job_selectors, terms_of
+from chaos.faults.selectors import TEST_JOB, check_role, check_selector, in_namespace, job_selectors, terms_of
 from chaos.faults.steps import Id, ScheduledFault, Step, check_fault, check_steps_supported
 from chaos.faults.triggers import LOG, SUBJECT, SYNC, TRIGGERS
 from chaos.history.check import MODELS
@@ -400,7 +400,7 @@ def parse_scenario(
     params: Mapping[str, str] | None = None,
     *,
     confined: bool = False,
-    is_generated: bool = False,
+    has_test: bool = False,
 ) -> Scenario:
     """Parse and validate a scenario.
 
@@ -410,16 +410,16 @@ def parse_scenario(
         params: Values that replace the defaults of the ``[params]`` table.
         confined: The text came over the network. Reject files outside the scenario's directory, environment
             variables, and a command that would run on this machine.
-        is_generated: The text is not that of the file `source`, so its line numbers would mislead.
+        has_test: A test drives the run, as the member ``test``. The text is then generated, so it gets no line numbers.
 
     Raises:
         ScenarioInvalid: The scenario is invalid. If one field is at fault, the detail `line` says where it is.
     """
-    with contextlib.nullcontext() if is_generated else mistakes.line_numbers(text, source):
-        return _parse(text, source, params, confined)
+    with contextlib.nullcontext() if has_test else mistakes.line_numbers(text, source):
+        return _parse(text, source, params, confined, has_test)
 
 
-def _parse(text: str, source: str, params: Mapping[str, str] | None, confined: bool) -> Scenario:
+def _parse(text: str, source: str, params: Mapping[str, str] | None, confined: bool, has_test: bool) -> Scenario:
     if len(text.encode()) > FILE_BYTES_MAX:
         raise ScenarioInvalid(f"{source} is larger than {FILE_BYTES_MAX} bytes")
     try:
@@ -440,7 +440,7 @@ def _parse(text: str, source: str, params: Mapping[str, str] | None, confined: b
     except (RecursionError, ValueError):  # tomllib has no limits of its own
         raise ScenarioInvalid(f"{source} is nested too deeply, or has a number that is too long") from None
     with hiding(secrets_of(declared).values()), recording_reads() as reads:
-        scenario = _validated(scenario, written, source, confined)
+        scenario = _validated(scenario, written, source, confined, has_test)
     declared = with_secrets(declared, secret_params.in_contents(reads.secret_contents, declared), written, source)
     secret_params.check_settings(written, declared, source)
     secret_params.check_names([written, *objects], declared, source)
@@ -457,7 +457,7 @@ def _system_files(document: dict[str, Any], source: str, confined: bool) -> list
     return [_job_file(name, source, confined) for name in distinct[:STEPS_MAX]]
 
 
-def _validated(scenario: Scenario, written: dict[str, Any], source: str, confined: bool) -> Scenario:
+def _validated(scenario: Scenario, written: dict[str, Any], source: str, confined: bool, has_test: bool) -> Scenario:
     """Check what the types cannot express, and return the scenario with absolute paths and its implied fields."""
     with in_field("settings"):
         check_settings(scenario.settings, _cluster_size(scenario).names, source)
@@ -483,7 +483,7 @@ def _validated(scenario: Scenario, written: dict[str, Any], source: str, confine
             raise ScenarioInvalid(f"{source}: the dashboard does not run expect.check commands", hint=hint)
     if confined:
         _check_confined_commands(scenario, source)
-    scenario = _with_system(_rename_majority_role(scenario), source, confined)
+    scenario = _with_system(_rename_majority_role(scenario), source, confined, has_test)
     _check_http(scenario, source)
     with in_field("expect"):
         _check_expect(scenario, source)
@@ -539,7 +539,7 @@ def _check_judgeable(clients: Clients, system: System, check: str | None, source
         )
 
 
-def _with_system(scenario: Scenario, source: str, confined: bool) -> Scenario:
+def _with_system(scenario: Scenario, source: str, confined: bool, has_test: bool) -> Scenario:
     """Validate ``[system]`` and ``[clients]``, and return the scenario with absolute paths and a number of agents.
 
     With `confined`, the scenario came over the network and may not use files outside its directory.
@@ -571,10 +571,11 @@ def _with_system(scenario: Scenario, source: str, confined: bool) -> Scenario:
     if clients is not None:
         with in_field("clients"):
             _check_judgeable(clients, system, scenario.expect.check, source)
-    with in_field("system", "start_period"):
-        parse_seconds(system.start_period, f"{source}: system.start_period")
+    for name, period in (("start_period", system.start_period), ("watch", system.watch)):
+        with in_field("system", name):
+            parse_seconds(period or "0s", f"{source}: system.{name}")
     scenario = replace(scenario, system=system)
-    _check_system_files(scenario, system, source, confined)
+    _check_system_files(scenario, system, source, confined, has_test)
     if clients is not None:
         with in_field("clients"):
             clients.check(source)
@@ -611,7 +612,7 @@ def _check_disk_targets(scenario: Scenario, source: str) -> None:
                 raise ScenarioInvalid(message, hint="list the job's file in system.files")
 
 
-def _check_system_files(scenario: Scenario, system: System, source: str, confined: bool) -> None:
+def _check_system_files(scenario: Scenario, system: System, source: str, confined: bool, has_test: bool) -> None:
     """Read the files of the system and of the steps, and check that they define each job that the scenario names."""
     # A Compose file can read any file or variable of this machine, and run a build.
     if confined and replace(system, files=(*system.files, *scenario.applied_files)).compose_files():
@@ -628,7 +629,10 @@ def _check_system_files(scenario: Scenario, system: System, source: str, confine
     if isinstance(system.setup, str) and len(jobs) > 1:
         hint = f'name the job in which it runs, as in setup.{jobs[0]} = "..."'
         raise ScenarioInvalid(f"{source}: system.setup is ambiguous, because the system has several jobs", hint=hint)
-    _check_system_selectors(scenario, all_jobs, list(system.roles), source)
+    if has_test and TEST_JOB in all_jobs:
+        message = f"{source}: the system has a job named {TEST_JOB}, but the test itself is the member with that name"
+        raise ScenarioInvalid(message, hint="rename the job")
+    _check_system_selectors(scenario, [*all_jobs, TEST_JOB] if has_test else all_jobs, list(system.roles), source)
 
 
 def _check_builds(bundles: Mapping[str, Bundle], source: str) -> None:
@@ -674,6 +678,8 @@ def _check_job_names(selector: str, jobs: list[str], roles: list[str], source: s
         if not names_namespace and not term.among(jobs):
             guess = did_you_mean(term.job.partition("/")[2], jobs)
             hint = f"{guess}its jobs are {', '.join(jobs)}; for another job, write job:NAMESPACE:NAME"
+            if term.text == f"job:{TEST_JOB}":
+                hint = "a run has that member only under `skerry chaos exec`"
             raise ScenarioInvalid(f"{source}: {term.text} names no job of the system", hint=hint)
         if term.role and term.role not in roles:
             hint = f"{did_you_mean(term.role, roles)}set roles.{term.role} in [system]"

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from chaos.errors import SearchInvalid
 from chaos.faults.base import Family, MemberKind
 from chaos.faults.clock import ONLY_SKERRY, ONLY_SKERRY_HINT
+from chaos.faults.network import DnsFault
 from chaos.faults.parameters import parse_seconds
 from chaos.faults.registry import FAULTS, find_fault
 from chaos.faults.schedules import SHORT_MS, Schedule, Scope, Timing, in_order
@@ -152,6 +153,8 @@ def _wanted_kinds(limits: Limits, scope: Scope, *, has_system: bool) -> list[str
             raise SearchInvalid(f"{clocks[0]} cannot test a [system]: {ONLY_SKERRY}", hint=ONLY_SKERRY_HINT)
         return named
     kinds = [name for name, fault in FAULTS.items() if not fault.breaks_assumptions and not fault.is_self_directed]
+    # Many systems look up a name only once, so these faults would touch nothing, and the trial would end as unknown.
+    kinds = [kind for kind in kinds if not isinstance(FAULTS[kind], DnsFault)]
     if has_system:
         # Clock faults do not reach workloads. A single allocation has no links, because its clients run inside it.
         is_single = [(family.kind, len(family.members)) for family in scope.families] == [("allocation", 1)]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
+from collections import Counter, defaultdict
 from typing import Final
 
 from chaos.backends.protocols import Workloads
@@ -22,6 +22,7 @@ class CrashCollector:
         self._namespace = namespace
         self._evidence = evidence
         self._reports = Counter[str]()
+        self._reading = defaultdict[str, asyncio.Lock](asyncio.Lock)
         self._gaps: dict[str, str] = {}
         self._following: list[asyncio.Task[None]] = []
         self._is_finishing = asyncio.Event()
@@ -37,6 +38,11 @@ class CrashCollector:
         self._is_finishing.set()
         await asyncio.gather(*self._following)
 
+    async def catch_up(self) -> None:
+        """Read now."""
+        await asyncio.gather(*(self._read(node, is_required=False) for node in self._workloads.nodes))
+        self._evidence.kernel_gaps |= {node: self._gaps.get(node, "") for node in self._workloads.nodes}
+
     def stop(self) -> None:
         """Stop reading, also if the run ends without `finish`."""
         for task in self._following:
@@ -50,7 +56,8 @@ class CrashCollector:
 
     async def _read(self, node: str, *, is_required: bool) -> None:
         try:
-            report = await self._workloads.read_crashes(node, self._namespace)
+            async with self._reading[node]:  # reports that overtook each other would look like a gap
+                report = await self._workloads.read_crashes(node, self._namespace)
         except ChaosError:
             if is_required:  # otherwise the next report's number shows whether anything was lost
                 self._gaps.setdefault(node, "its agent did not respond")

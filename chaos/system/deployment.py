@@ -136,11 +136,20 @@ class Deployment:
         """Return the specification of a job at one of its versions."""
         return next(spec for first, spec in reversed(self.submitted[job].items()) if first <= version)
 
+    def add_outsider(self, job: Json) -> None:
+        """Create and remove a job together with the system, but leave it out of `jobs`."""
+        self.submitted[f"{self._namespace}/{job['name']}"] = {0: job}
+
+    @property
+    def has_had_open_port(self) -> bool:
+        """Whether a check of the readiness has found any member listening."""
+        return any(map(self._is_member, self._had_open_port))
+
     async def create(self) -> str:
         """Submit everything. Return why that failed, or ""."""
         # The resources go first, so that no job starts without its network policies.
         writes = [self._put(resource) for resource in self._resources.values()]
-        for number, job in enumerate(self.jobs.values()):
+        for number, job in enumerate(versions[0] for versions in self.submitted.values()):
             writes.append(("POST", paths.JOBS, {"job": job, "request_id": f"{self._namespace}-system-{number}"}))
         return await self._write_all(writes)
 

@@ -16,6 +16,7 @@ from chaos.faults.selectors import JobSelector, in_namespace, job_selectors
 from chaos.faults.steps import Step
 from chaos.faults.triggers import SYNC
 from chaos.system.schema import System
+from chaos.trace.members import job_of
 
 
 class SystemDisks:
@@ -28,6 +29,7 @@ class SystemDisks:
         on_members = [step for step in steps if step.fault and step.workloads_only]
         self._steps = [step for step in on_members if step.definition.on_disks or step.on == SYNC]
         self._counted_jobs = (f"{namespace}/*",) if system.count_syncs else ()
+        self._jobs: set[str] = set()
         self._nodes: list[str] = []
         self._registration_errors: dict[str, str] = {}
         self._has_empty_dir = False
@@ -50,6 +52,7 @@ class SystemDisks:
             FaultUnsupported: A node cannot apply one of the faults.
             AgentUnreachable: An agent does not respond.
         """
+        self._jobs = {f"{self._namespace}/{job['name']}" for job in jobs}
         if not self._steps:
             self._has_empty_dir = any("emptyDir" in volume for job in jobs for volume in job.get("volumes", ()))
             await self._register_without_disks()
@@ -115,7 +118,7 @@ class SystemDisks:
             return
         reports = await asyncio.gather(*(self._report(node, sync=True) for node in self._nodes))
         members = {name: volumes for report in reports for name, volumes in report.members.items()}
-        allocations = await self._workloads.allocations()
+        allocations = [member for member in await self._workloads.allocations() if job_of(member.id) in self._jobs]
         alive = {member.id for member in allocations if member.state != "exited" or member.is_backing_off}
         unreachable = {name: why for report in reports for name, why in report.unreachable_syncs.items()}
         for step in self._steps:

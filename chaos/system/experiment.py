@@ -27,7 +27,7 @@ from chaos.errors import WORKLOADS_HINT, FaultUnsupported, ResponseInvalid, Sele
 from chaos.faults.members import MemberWatcher
 from chaos.faults.parameters import parse_seconds
 from chaos.faults.proof import Proof
-from chaos.faults.selectors import job_selectors
+from chaos.faults.selectors import TEST_JOB, job_selectors
 from chaos.faults.steps import Step
 from chaos.history.check import MODELS, check_history
 from chaos.history.client_operations import numbered_operations
@@ -50,10 +50,12 @@ from chaos.system.log_limits import OutputLine
 from chaos.system.logs import LogCollector
 from chaos.system.pauses import Pauses, PlannedPause
 from chaos.system.pool import PROCESSES_MAX, ClientPool
+from chaos.system.recent_crashes import RecentCrashes
 from chaos.system.reliability import ReliabilityCheck
 from chaos.system.schema import Clients, Suite, System
 from chaos.system.shells import ShellCheck
 from chaos.system.suites.run import SuiteRun
+from chaos.system.tester import tester_job
 from chaos.system.triggers import SystemTriggers
 from chaos.system.waiting import Obstacle, Wait, announcing_wait, is_set_within
 from chaos.trace.events import Trace
@@ -74,6 +76,9 @@ from scheduler.jobspec.manifest import Bundle
 
 STABLE_S: Final = 5.0
 """A member that has restarted must stay up for this long. In a crash loop, it works now and then."""
+FIRST_PORT_S: Final = 30.0
+FURTHER_PORT_S: Final = 2.0
+"""A test connects at once. So without a `start_period`, it waits this long for the first port and each further one."""
 OUTPUT_DIRECTORY: Final = "output"
 
 
@@ -86,6 +91,7 @@ class SystemScenario(Struct, frozen=True):
     duration: str
     seed: int
     suite: Suite | None = None
+    has_test: bool = False
 
 
 def _paused_s(scenario: SystemScenario) -> float:
@@ -105,6 +111,7 @@ class SystemExperiment:
     Attributes:
         unknowns: Reasons why the experiment is inconclusive.
         notes: Remarks that do not change the verdict.
+        tester: The allocation of the member ``test``, or "" if no test drives the run.
         differences: See `Bundle.differences`.
 
     Raises:
@@ -190,6 +197,18 @@ class SystemExperiment:
         self._output: list[OutputLine] = []
         self.members = MemberWatcher(backend.workloads, self._deployment.jobs, system.roles, backend.tracer, run)
         self.triggers = SystemTriggers(backend.workloads, self.members, self._logs, run, scenario.seed)
+        self.tester = f"{run}/{TEST_JOB}.0" if scenario.has_test else ""
+        self._recent_crashes = RecentCrashes(
+            backend, self._deployment, self._logs, self._crashes, self._crash_evidence, run
+        )
+        self._ports_due_s = 0.0
+        self._unready_s = 0.0
+        """When a wait for a test last found that the system was not ready."""
+        self._watched_heal_s = 0.0
+        self._failed_recovery: Claim | None = None
+        if self.tester:
+            self._deployment.add_outsider(tester_job(run, self._all_jobs))
+            self.members.add_test(self.tester)
         per = scenario.clients.per if scenario.clients else ""
         self.changes = Changes(bundles, self._deployment, self.members, self._logs, self._pool, per, self._new_wait)
         self.unknowns: list[str] = []
@@ -222,6 +241,8 @@ class SystemExperiment:
         if self._system.capture != "off":
             await self._traffic.start()
         await self._crashes.start()
+        if self.tester:
+            await self._recent_crashes.start()
         if error := await self._deployment.create():
             self.unknowns.append(f"the system could not be deployed: {error}")
             return False
@@ -229,7 +250,7 @@ class SystemExperiment:
         self.assertions.start()
         if not await self._become_ready():
             return False
-        if parse_seconds(self._system.start_period, "system.start_period") and not await self._wait_for_ports():
+        if not await self._wait_for_ports():
             return False
         if self._clients is not None and self._pool is not None:
             try:
@@ -258,6 +279,8 @@ class SystemExperiment:
                 self._possible_tasks.add(member)
             elif is_listening and self._pool is None:  # clients tell better whether the system works
                 self._deployment.listeners.add(member)
+        if self.tester:
+            await self._recent_crashes.has_changed()  # so that the first test does not look into the start
         placement = f"; clients run in {pluralise(len(self._allocations), 'allocation')}" if self._pool else ""
         self._say(Detail(f"the system is ready{placement}"))
         return True
@@ -294,41 +317,100 @@ class SystemExperiment:
 
     async def _wait_for_ports(self) -> bool:
         """Give slow starters and one-off tasks the `start_period`. Return whether the system is still ready."""
-        period, silent = self._system.start_period, list[str]()
+        is_default = self._system.start_period is None and bool(self.tester)
+        period = self._system.start_period or (f"{FIRST_PORT_S:g}s" if is_default else "0s")
+        if not (period_s := parse_seconds(period, "system.start_period")):
+            return True
+        self._ports_due_s = now_s() + period_s
+        silent: list[str] = []
 
         async def have_started() -> bool:
+            changed_s = now_s()
             while True:
                 listening = await self._deployment.listening()
                 names = sorted(member_name(member) for member in listening if not listening[member])
                 if names and not silent:
                     self._say(Detail(f"no port is open yet in {', '.join(names)}"))
+                if names != silent or not self._deployment.has_had_open_port:
+                    changed_s = now_s()
                 silent[:] = names
                 # A member that is between two starts is neither silent nor ready.
-                if not names and not await self._deployment.why_not_ready():
+                is_ready = (is_default or not names) and not await self._deployment.why_not_ready()
+                if is_ready and (not names or now_s() - changed_s >= FURTHER_PORT_S):
                     return True
                 await asyncio.sleep(READY_POLL_S)
 
         with announcing_wait(self._say, f"each member to open a port or exit, for up to {period} (start_period)"):
-            if await Deadline(parse_seconds(period, "system.start_period"), self._stalls).wait_for(have_started()):
-                return True
-        if obstacle := await self._deployment.why_not_ready():
+            has_ended_early = await Deadline(period_s, self._stalls).wait_for(have_started())
+        if not has_ended_early and (obstacle := await self._deployment.why_not_ready()):
             self.unknowns.append(f"the system was not ready at the end of system.start_period: {obstacle.text}")
             return False
         if silent:
-            self.notes.append(f"{', '.join(silent)} opened no port within {period}, so running counted as ready")
+            limit = "in time (see system.start_period)" if has_ended_early else f"within {period}"
+            self.notes.append(f"{', '.join(silent)} opened no port {limit}, so running counted as ready")
         return True
 
-    async def wait_until_ready(self) -> str:
-        """Wait for the system between two faults. Return "", or why it was not ready in time."""
-        wait = self._new_wait()
+    async def wait_for_port(self, allocation: str) -> None:
+        """Give a member that a test wants to call the rest of the start period to open its first port."""
+        while allocation not in self._deployment.listeners and now_s() < self._ports_due_s:
+            is_listening = (await self._deployment.listening()).get(allocation)
+            if is_listening is None:  # it has a readiness check, or does not run
+                return
+            if is_listening:
+                self._deployment.listeners.add(allocation)
+            else:
+                await asyncio.sleep(READY_POLL_S)
+
+    async def wait_until_ready(self) -> Claim:
+        """Wait for the system between two faults of a test. Return the claim that it was ready in time."""
+        wait = self._new_recovery_wait()
 
         async def becomes_ready() -> bool:
             await self._deployment.wait_until_ready(wait, after_faults=True)
             return True
 
         async with self._deployment.pausing(wait):
-            is_ready = await wait.deadline.wait_for(becomes_ready())
-        return "" if is_ready else f"the system was not ready within {self._system.timeout}: {wait.obstacle.text}"
+            is_ready = bool(await wait.deadline.wait_for(becomes_ready()))
+        if wait.deadline.elapsed_s >= READY_POLL_S:
+            self._unready_s = now_s()
+        summary = f"the system was not ready within {self._system.timeout} after the faults: {wait.obstacle.text}"
+        return wait.claim(RECOVERED, "the system was ready" if is_ready else summary, is_met=is_ready)
+
+    async def check(self, healed_s: float, *, has_faults: bool) -> list[Claim]:
+        """Watch the system at the end of a test, and return the claims that have failed since the last call.
+
+        Args:
+            healed_s: When the last fault was healed, on the event loop's clock, or 0.
+            has_faults: Whether any are still in effect, so that the system need not be ready.
+        """
+        self._identify_servers()
+        has_changed = await self._recent_crashes.has_changed()
+        is_new_heal = healed_s > self._watched_heal_s
+        claims: list[Claim | None] = []
+        if (has_changed or is_new_heal) and not has_faults and not self._failed_recovery:
+            self._watched_heal_s = healed_s
+            claims.append(await self._watch(healed_s if is_new_heal else None))
+            has_changed |= await self._recent_crashes.has_changed()
+        if has_changed:
+            stall = self._stalls.describe_if_severe(healed_s or now_s() - STABLE_S, now_s())
+            claims.insert(0, await self._recent_crashes.claim(stall))
+            if claims[0] is not None and has_faults:
+                await self.wait_until_ready()  # for the next test's sake; a fault may rightly prevent it
+        return [claim for claim in claims if claim is not None and claim.status != "held"]
+
+    async def _watch(self, healed_s: float | None) -> Claim:
+        """Wait until the system is ready. After a heal, it must still be so at the end of `system.watch`."""
+        claim = await self.wait_until_ready()
+        if claim.status == "held" and healed_s is not None:
+            # The time in which a member starts does not count, or a slow starter would not be watched at all.
+            until_s = max(healed_s, self._unready_s) + parse_seconds(self._system.watch, "system.watch")
+            await asyncio.sleep(until_s - now_s())
+            claim = await self.wait_until_ready()
+        if claim.status == "held":
+            self._incarnations |= await self._deployment.incarnations()  # the recovery need not watch them again
+        else:
+            self._failed_recovery = claim
+        return claim
 
     def _new_wait(self, extra_s: float = 0) -> Wait:
         return Wait(Deadline(parse_seconds(self._system.timeout, "system.timeout") + extra_s, self._stalls), self._say)
@@ -434,14 +516,16 @@ class SystemExperiment:
 
     def _set_recovery_goal(self) -> None:
         """Determine which jobs must run again, and how many members must serve: as many as before the faults."""
-        proofs = list(self._proofs())
-        impaired = {allocation for proof in proofs for allocation in proof.impaired} - self._possible_tasks
+        self._identify_servers()
+        if self._pool is not None:
+            first_fault_s = min((proof.began_s for proof in self._proofs() if proof.began_s), default=math.inf)
+            self._pool.generator.count_serving(first_fault_s)
+
+    def _identify_servers(self) -> None:
+        impaired = {allocation for proof in self._proofs() for allocation in proof.impaired} - self._possible_tasks
         self._deployment.identify_servers(
             running={*self._incarnations, *self.changes.added}, called={*self._allocations, *impaired}
         )
-        if self._pool is not None:
-            first_fault_s = min((proof.began_s for proof in proofs if proof.began_s), default=math.inf)
-            self._pool.generator.count_serving(first_fault_s)
 
     def _add_faults_to_history(self, pool: ClientPool[Generator]) -> None:
         """Record the faults that began as Jepsen's nemesis operations, for the exported history."""
@@ -475,6 +559,8 @@ class SystemExperiment:
 
     async def _recover(self) -> Claim:
         """Decide whether the system recovers, and whether that lasts."""
+        if self._failed_recovery:
+            return self._failed_recovery
         wait = self._new_recovery_wait()
         while (claim := await self._wait_until_working(wait)).status == "held":
             current = await self._deployment.incarnations()
@@ -634,7 +720,7 @@ class SystemExperiment:
         """Add to the claim `exercised` what each fault met."""
         if self._pool is None:
             return claim
-        nodes = {member.id: member.node for member in self.members.members}
+        nodes = {member.id: member.node for member in self.members.members if not member.is_test}
         images = {job: spec.get("image") for job, spec in self._deployment.jobs.items()}
         exercise = Exercise(self._pool.generator, nodes, images, self._client_only, trace, self._run)
         return exercise.add_to(claim, proofs)

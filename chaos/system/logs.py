@@ -114,6 +114,10 @@ class LogCollector:
                 self._add_unread(log, omission)
         self._evidence.unread += [Gap(job, 0, math.inf, "no replica returned it") for job in sorted(self.unlisted_jobs)]
         self._shorten()
+        return self.lines()
+
+    def lines(self) -> list[OutputLine]:
+        """Return the lines so far, like `finish`."""
         return sorted((line for log in self._logs.values() for line in log.lines()), key=lambda line: line.at)
 
     def is_complete(self, allocation: str, since_s: float, until_s: float) -> bool:

@@ -66,8 +66,13 @@ class System(Struct, frozen=True, forbid_unknown_fields=True):
     """The limit on the start, and on a recovery that shows no progress."""
     converge_timeout: Duration | None = None
     """The limit on the final reads. See `converge_timeout_s` for the default."""
-    start_period: Duration = "0s"
-    """The longest wait before the run for the members without a readiness check to open a port or complete."""
+    start_period: Duration | None = None
+    """The longest wait before the run for the members without a readiness check to open a port or complete.
+
+    By default, a scenario does not wait. A test waits up to 30 s for the first port, and 2 s for each further one.
+    """
+    watch: Duration = "5s"
+    """How long a test's system is watched after the last heal."""
     roles: Annotated[dict[str, Command], Meta(max_length=8)] = field(default_factory=dict)
     capture: Literal["headers", "payloads", "off"] = "headers"
     """What ``traffic.pcapng`` keeps of the packets between the members."""

@@ -74,7 +74,8 @@ class FaultInterval(Struct, frozen=True):
     @property
     def blocks(self) -> bool:
         """Whether all traffic on its links is lost. Traffic passes between the pulses of a periodic reset."""
-        return self.link_effect.cut or (self.link_effect.reset and not self.period_ms)
+        effect = self.link_effect
+        return not effect.port and (effect.cut or (effect.reset and not self.period_ms))
 
     @property
     def link_state(self) -> LinkEffect:

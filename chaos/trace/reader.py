@@ -191,6 +191,15 @@ class TraceTail:
                         events.append(event)
         return sorted(events, key=lambda event: event.hlc)
 
+    def read_all(self) -> list[Event]:
+        """Like `read`, but for any backlog. That call reads only a few megabytes of each file."""
+        events: list[Event] = []
+        while True:
+            before = sum(self._offsets.values())
+            events += self.read()
+            if sum(self._offsets.values()) - before < LINE_BYTES_MAX:
+                return events
+
     def _new_lines(self, file: Path) -> list[bytes]:
         offset = self._offsets.get(file, 0)
         try:

@@ -152,21 +152,30 @@ class MemberExits:
             stall: Describes a stall that can make probes time out.
             has_log: Tells whether the trace has all that an allocation logged between two Unix times.
         """
-        suspects = {event: self._doubtful_crash(event) for event in self._deaths if self._blame(event) == "system"}
-        crashes = [event for event, doubt in suspects.items() if not doubt]
-        if crashes:
-            return self._violated_claim(crashes, stall)
-        if suspects:
-            event, doubt = next(iter(suspects.items()))
-            return Claim(
-                NO_CRASH, "safety", "undecided", f"{self._describe(event)}, but {doubt}", self._quote_log(event)
-            )
+        if claim := self.crash_claim(stall):
+            return claim
         # No exit is blamed on the system, but a crash may be missing from the trace, or look like a planned stop.
         if member := self._restarted_without_exit():
             return Claim(NO_CRASH, "safety", "undecided", f"{member} restarted, and the trace lacks its exit")
         if doubt := self._doubtful_stop(has_log) or self._doubtful_announcement() or self._children.blind_spot():
             return Claim(NO_CRASH, "safety", "undecided", doubt)
         return self._held_claim()
+
+    def crash_claim(self, stall: str, since_s: float = 0) -> Claim | None:
+        """Return the `claim` if a death after a Unix time is blamed on the system, even with a doubt."""
+        blamed = (event for event in self._deaths if event.t > since_s and self._blame(event) == "system")
+        suspects = {event: self._doubtful_crash(event) for event in blamed}
+        if crashes := [event for event, doubt in suspects.items() if not doubt]:
+            return self._violated_claim(crashes, stall)
+        if not suspects:
+            return None
+        event, doubt = next(iter(suspects.items()))
+        return Claim(NO_CRASH, "safety", "undecided", f"{self._describe(event)}, but {doubt}", self._quote_log(event))
+
+    @property
+    def last_death_s(self) -> float:
+        """The Unix time of the last exit or crash, or 0."""
+        return max((event.t for event in self._deaths), default=0)
 
     def _held_claim(self) -> Claim:
         """Return the claim for a run without crashes. It mentions the exits that were excused."""

@@ -7,7 +7,8 @@ import redis
 @pytest.mark.parametrize("copies", [0, 1], ids=["default", "control"])
 def test_failover_keeps_acknowledged_writes(skerry, copies):
     system = skerry.deploy("redis.yaml")
-    primary = redis.Redis(*system.address("job:redis/0", 6379))
+    # From the primary's own node, the test still reaches it when it is isolated.
+    primary = redis.Redis(*system.address("job:redis/0", 6379, via="node"))
     replica = redis.Redis(*system.address("job:redis/1", 6379))
 
     acknowledged = {b"before"}

@@ -1,8 +1,9 @@
-"""Run ``skerry chaos run --driven``. Skerry's module ``chaos.scenario.driver_protocol`` defines the messages."""
+"""Talk to a run. Skerry's module ``chaos.scenario.driver_protocol`` defines the messages."""
 
 from __future__ import annotations
 
 import contextlib
+import http.client
 import itertools
 import json
 import os
@@ -13,6 +14,7 @@ from collections.abc import Mapping, Sequence
 from concurrent.futures import Future
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlsplit
 
 CLEANUP_TIMEOUT_S = 300.0
 LOG_BYTES_SHOWN = 8000
@@ -22,8 +24,33 @@ class SkerryError(Exception):
     """Skerry could not do what the test asked for."""
 
 
+class EnclosingRun:
+    """The run of ``skerry chaos exec``, whose command this process is. Any thread may send requests."""
+
+    def __init__(self, url: str) -> None:
+        self._url = urlsplit(url)
+
+    def request(self, do: str, /, **fields: object) -> Any:
+        """Send a request, and return its result. Raises SkerryError."""
+        __tracebackhide__ = True
+        with contextlib.closing(http.client.HTTPConnection(self._url.netloc, timeout=None)) as connection:
+            try:
+                connection.request("POST", f"{self._url.path}/{do}", _encode(fields))
+                response = connection.getresponse()
+                body = json.loads(response.read())
+            except (OSError, http.client.HTTPException) as error:
+                raise SkerryError(f"`skerry chaos exec` does not respond: {error}") from None
+        if response.status != http.HTTPStatus.OK:
+            raise SkerryError("\nhint: ".join(filter(None, (body["detail"], body.get("hint")))))
+        return body
+
+
+def _encode(message: Mapping[str, object]) -> bytes:
+    return json.dumps(message, default=os.fspath, ensure_ascii=False).encode(errors="replace")
+
+
 class Command:
-    """A running command. Any thread may send requests. Their deadlines are Skerry's."""
+    """A running ``skerry chaos run --driven``. Any thread may send requests. Their deadlines are Skerry's."""
 
     def __init__(self, arguments: Sequence[str], directory: Path, variables: Mapping[str, str], log: Path) -> None:
         self._log = log
@@ -51,19 +78,19 @@ class Command:
     def begin(self, **fields: object) -> None:
         """Wait until the system is ready. Raises SkerryError."""
         __tracebackhide__ = True
-        self._write({"version": 1, **fields})
+        self._write({"version": 2, **fields})
         self._value_of(self._ready)
 
-    def request(self, do: str, **fields: object) -> Any:
+    def request(self, do: str, /, **fields: object) -> Any:
         """Send a request, and return its result. Raises SkerryError."""
         __tracebackhide__ = True
         response: Future[Any] = Future()
         with self._pending_lock:
             if self._has_ended:
-                raise SkerryError("the system is gone, because the test function or Skerry has ended")
+                raise SkerryError("the system is gone, because its test, its fixture or Skerry has ended")
             id = next(self._ids)
             self._pending[id] = response
-        self._write({"id": id, "do": do, **fields})
+        self._write({**fields, "id": id, "do": do})
         return self._value_of(response)
 
     def finish(self, failure: str) -> int:
@@ -87,7 +114,7 @@ class Command:
             return log.read().decode(errors="replace").strip()
 
     def _write(self, message: Mapping[str, object]) -> None:
-        line = json.dumps(message, default=os.fspath, ensure_ascii=False).encode(errors="replace") + b"\n"
+        line = _encode(message) + b"\n"
         with self._input_lock, contextlib.suppress(OSError, ValueError):  # the reader notices that it has exited
             self._input.write(line)
             self._input.flush()

@@ -10,7 +10,7 @@ import struct
 import threading
 from typing import NamedTuple
 
-from pytest_skerry.command import Command, SkerryError
+from pytest_skerry.command import Command, EnclosingRun, SkerryError
 from pytest_skerry.peers import Endpoint, choose_lookup
 
 CHUNK_BYTES = 64 << 10
@@ -18,7 +18,7 @@ _RESET_ON_CLOSE = struct.pack("ii", 1, 0)
 
 
 class Address(NamedTuple):
-    """A local address that leads to a member. As a string, it is ``HOST:PORT``."""
+    """An address that leads to a member. As a string, it is ``HOST:PORT``."""
 
     host: str
     port: int
@@ -37,7 +37,7 @@ class Relay:
         SkerryError: This machine cannot tell which user connects.
     """
 
-    def __init__(self, command: Command, member: str, port: int, via: str) -> None:
+    def __init__(self, command: Command | EnclosingRun, member: str, port: int, via: str) -> None:
         self._command = command
         self._route = {"member": member, "port": port, "via": via}
         self._owner_of = choose_lookup()

@@ -73,7 +73,7 @@ def fault_forms() -> FaultForms:
             parameters=fault.parameters,
             required=fault.required,
             directional=fault.directional,
-            supported="proxy" in fault.backends and not fault.effect().powered_off,
+            supported="proxy" in (fault.backends or fault.workload_backends) and not fault.effect().powered_off,
         )
         for fault in FAULTS.values()
         if fault.group != "admin"

@@ -35,7 +35,7 @@ from chaos.report.picture.state import Copy, ImpairedLink
 from chaos.trace.members import job_of
 from chaos.trace.reachability import sides_of
 from cluster.errors import OutcomeUnknown, SkerryError
-from cluster.faults.effects import LinkEffect
+from cluster.faults.effects import DNS, LinkEffect
 from cluster.sharding import SPACE, position, ring_of
 from scheduler.model.responses.nodes import NodeSummary
 from scheduler.model.responses.status import ReplicaSummary, StatusResponse
@@ -407,12 +407,13 @@ def _best_informed(views: Mapping[str, StatusResponse]) -> str:
 def _impaired_links(allocations: Sequence[Allocation], faults: Sequence[WorkloadFault]) -> Iterator[ImpairedLink]:
     """Yield the `faults` on each link, and their combined effect. A fault on a node includes its allocations."""
     by_pairs = [(frozenset(fault.pairs), fault) for fault in faults]
-    for source, target in permutations(allocations, 2):
-        ends = list(product((source.id, source.node), (target.id, target.node)))
+    names = [(allocation.id, allocation.node) for allocation in allocations]
+    for source, target in (*permutations(names, 2), *product([(DNS,)], names)):
+        ends = list(product(source, target))
         if on_link := [fault for pairs, fault in by_pairs if not pairs.isdisjoint(ends)]:
             effect = reduce(LinkEffect.combined, (fault.effect for fault in on_link))
             ids = tuple(fault.id for fault in on_link)
-            yield ImpairedLink(source=source.id, target=target.id, faults=ids, **asdict(effect))
+            yield ImpairedLink(source=source[0], target=target[0], faults=ids, **asdict(effect))
 
 
 @lru_cache(maxsize=8)

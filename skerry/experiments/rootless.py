@@ -26,7 +26,7 @@ from skerry.experiments import user_namespace
 from skerry.experiments.signals import INTERRUPTION
 
 USE_COMPOSE: Final = (
-    "use the Docker Compose cluster: run `docker-compose up -d` in Skerry's checkout, and then "
+    "use sudo, or else the Docker Compose cluster: run `docker-compose up -d` in Skerry's checkout, and then "
     "`PATH/TO/CHECKOUT/docker/skerry chaos run FILE` in your directory (docs/guides/cluster-in-docker.md)"
 )
 NOTE: Final = "without root, a workload has one UID and no route out of the cluster, and `pause` uses SIGSTOP"

@@ -114,14 +114,14 @@ def prepare(
 ) -> Experiment:
     """Load a scenario, apply the overrides and check that the backend can run the result.
 
-    A `text` replaces that of the file.
+    A `text` is the scenario of a test, and replaces that of the file.
 
     Raises:
         SkerryError: The scenario or an override is invalid, or the backend does not support it.
     """
-    is_generated = bool(text)
+    has_test = bool(text)
     text = text or scenario_text(name_or_path)
-    scenario = parse_scenario(text, name_or_path, overrides.params, is_generated=is_generated)
+    scenario = parse_scenario(text, name_or_path, overrides.params, has_test=has_test)
     warnings: tuple[str, ...] = ()
     if without_faults:
         if any(step.is_admin and not step.search for step in scenario.at):

@@ -18,10 +18,11 @@ import os
 import select
 import signal
 import socket
+import stat
 import sys
 import tempfile
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import IO, Final
 
@@ -132,23 +133,27 @@ def _set_up() -> None:
     """Prepare the mounts and the network. Only a process inside the PID namespace can mount its /proc."""
     syscalls.mount("proc", "/proc", "proc", syscalls.MS_NOSUID | syscalls.MS_NODEV | syscalls.MS_NOEXEC)
     for directory in _STATE_DIRECTORIES:
-        _cover(Path(directory))
+        cover(Path(directory), omitted=("skerry",))  # the machine's own /run/skerry
     with contextlib.closing(Netlink()) as netlink:
         netlink.set_up(socket.if_nametoindex("lo"))
 
 
-def _cover(directory: Path) -> None:
-    """Mount a tmpfs over a directory, and keep its entries visible, except for the machine's own ``/run/skerry``.
+def cover(directory: Path, omitted: Collection[str]) -> None:
+    """Mount a tmpfs over a directory, and keep its entries visible, except for the `omitted` ones.
 
     The user's files may be there, for example under /run/user or /run/media.
     """
     covered = os.open(directory, os.O_PATH)
-    syscalls.mount("skerry", str(directory), "tmpfs", syscalls.MS_NOSUID | syscalls.MS_NODEV)
+    mode = f"mode={stat.S_IMODE(os.fstat(covered).st_mode):o}"
+    syscalls.mount("skerry", str(directory), "tmpfs", syscalls.MS_NOSUID | syscalls.MS_NODEV, mode)
     for source in Path(f"/proc/self/fd/{covered}").iterdir():
-        if source.name == "skerry":
+        if source.name in omitted:
             continue
         target = directory / source.name
         with contextlib.suppress(OSError):  # it has just been removed, or the user has no access to it
+            if source.is_symlink():  # programs read the name of the time zone from /etc/localtime
+                target.symlink_to(source.readlink())
+                continue
             if source.is_dir():
                 target.mkdir()
             else:

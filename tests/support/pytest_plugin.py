@@ -17,11 +17,13 @@ command:
   - python3
   - -c
   - |
-    import signal, socketserver
+    import os, signal, socketserver, threading
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     class Echo(socketserver.BaseRequestHandler):
         def handle(self):
             while data := self.request.recv(65536):
+                if data == b"crash":
+                    threading.Timer(1, os.abort).start()
                 self.request.sendall(data)
     socketserver.ThreadingTCPServer.allow_reuse_address = True
     socketserver.ThreadingTCPServer(("", 7000), Echo).serve_forever()
@@ -44,7 +46,8 @@ async def is_reset(address):
     return caught.type is not TimeoutError
 
 async def exercise(system):
-    direct = system.address("job:echo/0", 7000)
+    direct = system.address("job:echo/0", 7000, via="node")
+    from_test = system.address("job:echo/0", 7000)
     from_peer = system.address("job:echo/0", 7000, via="job:echo/1")
     await asyncio.gather(echo(direct, os.urandom(2 << 20)), echo(from_peer))
     assert await is_reset(system.address("job:echo/0", 7001))
@@ -53,6 +56,10 @@ async def exercise(system):
         with pytest.raises(TimeoutError):
             await echo(from_peer, timeout_s=1)
     await echo(from_peer)
+    async with system.fault("isolate", target="job:echo/0"):
+        await echo(direct)
+        with pytest.raises(TimeoutError):
+            await echo(from_test, timeout_s=1)
     async with system.fault("pause", target="job:echo/0"):
         with pytest.raises(TimeoutError):
             await echo(direct, timeout_s=0.5)
@@ -63,7 +70,7 @@ async def exercise(system):
     await echo(system.address("job:echo/1", 7000, via="job:echo/0"))
 
 def test_echo(skerry):
-    asyncio.run(exercise(skerry.deploy("echo.yaml")))
+    asyncio.run(exercise(skerry.deploy("echo.yaml", watch="0s")))
 """
 
 

@@ -20,10 +20,13 @@ for request in map(json.loads, sys.stdin):
     requests.append(request.get("failure", request.get("do")))
     if request.get("do") == "finish":
         break
-    print(json.dumps({"id": request.get("id", 0), "value": "f1", "error": ""}), flush=True)
+    failures = {"recovered": "it is down"} if verdict == "broken" else {}
+    value = {"failures": failures, "warnings": []} if request.get("do") == "check" else "f1"
+    print(json.dumps({"id": request.get("id", 0), "value": value, "error": ""}), flush=True)
 if verdict != "none":
     (out / "report.html").write_text(json.dumps(requests[1:]))
-    (out / "result.json").write_text(json.dumps({"verdict": "fail" if requests[-1] else verdict, "reasons": []}))
+    result = {"verdict": "fail" if requests[-1] else verdict, "reasons": [], "claims": []}
+    (out / "result.json").write_text(json.dumps(result))
 """
 TESTS = """
 import asyncio, contextlib, pytest
@@ -84,6 +87,22 @@ def test_late(deploys_late):
 def test_retried(skerry, verdict):
     skerry.deploy(verdict)
 """
+SHARING_TESTS = """
+import pytest
+
+@pytest.fixture(scope="module")
+def system(skerry):
+    return skerry.deploy("broken")
+
+def test_breaks_it(system):
+    pass
+
+def test_comes_later(system):
+    pass
+
+def test_does_not_use_it():
+    pass
+"""
 RETRYING_PLUGIN = """
 import pytest
 
@@ -128,6 +147,19 @@ def test_verdict_counts_even_if_no_report_was_made_for_it(tmp_path):
     assert errors == ["test_it.py::test_late", "test_it.py::test_retried[fail]"], output
 
 
+def test_later_test_learns_which_one_broke_their_system(tmp_path):
+    (tmp_path / "command.py").write_text(COMMAND)
+    (tmp_path / "test_it.py").write_text(SHARING_TESTS)
+    output = run_pytest(tmp_path, f"{sys.executable} -S command.py", "-rA")
+    for outcome in (
+        "FAILED test_it.py::test_breaks_it",
+        "ERROR test_it.py::test_comes",
+        "PASSED test_it.py::test_does",
+    ):
+        assert outcome in output, output
+    assert "the shared system has not worked since test_breaks_it: it is down" in output
+
+
 def test_planted_link_does_not_redirect_the_runs(tmp_path):
     victim = Victim(tmp_path / "victim")
     (tmp_path / "runs").symlink_to(victim.directory)
@@ -145,7 +177,7 @@ def test_similar_names_get_directories_of_their_own(project):
     [
         ("raises", ["inject", "heal", "ValueError: lost"]),
         ("cancelled", ["inject", "heal", ""]),
-        ("held_by_fixture", ["inject", "heal", ""]),
+        ("held_by_fixture", ["inject", "check", "heal", ""]),
         ("subtests", ["select", "ValueError: first"]),
     ],
 )

@@ -19,7 +19,7 @@ from chaos.trace.faults import HEALTHY, injected_faults
 from chaos.trace.members import member_phase, target_name
 from chaos.trace.observed import observed_faults
 from chaos.trace.reachability import Phase, reachability, sides_of
-from cluster.faults.effects import LinkEffect, Pair
+from cluster.faults.effects import DNS, LinkEffect, Pair
 
 TRANSITION_US = 50_000
 """Faults that are due together are applied one after another. A shorter state between two others is not drawn."""
@@ -161,7 +161,12 @@ def describe(timeline: Timeline, phase: Phase) -> str:
 
 def describe_members(members: Phase) -> str:
     """Name the state of the links between workloads."""
-    return _describe(members, (), "between all")
+    on_dns = {pair: state for pair, state in members.links.items() if DNS in pair}
+    parts = [f"{'failing' if state.cut else 'slow'} DNS in {member}" for (_, member), state in on_dns.items()]
+    others = replace(members, links={pair: state for pair, state in members.links.items() if pair not in on_dns})
+    if _impaired(others) or not parts:
+        parts.insert(0, _describe(others, (), "between all"))
+    return "; ".join(parts[:NAMED_LINKS_MAX])
 
 
 def _describe(phase: Phase, agents: Sequence[str], everywhere: str) -> str:
@@ -220,6 +225,9 @@ def _effects(state: LinkEffect) -> list[tuple[str, str]]:
         (state.loss, f"{state.loss:.0%}", f"loss {100 * state.loss:.3g} %"),
         (state.bytes_per_s, "slow", f"bandwidth {state.bytes_per_s / 1000:g} kB/s"),
         (state.reset, "reset", "connection resets"),
+        (state.silence, "silent", "open connections silenced"),
+        (state.port and state == LinkEffect(port=state.port), "✕", "cut"),  # it is no cut of the whole link
+        (state.port, f":{state.port}", f"only on port {state.port}"),
     )
     return [(short, long) for present, short, long in effects if present]
 

@@ -1,6 +1,7 @@
 // The effects of faults on links and machines, and how each is labelled.
 
 const BLOCKING = ['cut', 'reset'];
+const DNS = 'DNS'; // as in cluster/faults/effects.py
 const severe = (label, fields) => ({ label, fields, mark: '✕', tone: 'bad' });
 const mild = (label, fields, mark = '≈') => ({ label, fields, mark, tone: 'warn' });
 
@@ -14,6 +15,8 @@ export const EFFECTS = {
   outboundBlocked: severe('can’t send', BLOCKING),
   inboundBlocked: severe('can’t hear', BLOCKING),
   slowLinks: mild('slow links', ['latency_ms', 'jitter_ms', 'loss', 'bytes_per_s']),
+  badDns: mild('bad DNS', ['cut', 'latency_ms']),
+  badLinks: mild('bad links', ['silence', 'port']),
 };
 
 // The worst comes first, because a shape has room for one tag.
@@ -35,7 +38,7 @@ export function impairment({ links }, from, to) {
   return indexes.get(links).get(`${from} ${to}`);
 }
 
-export const isBlocked = (link) => Boolean(link?.cut || link?.reset);
+export const isBlocked = (link) => Boolean(link?.cut || link?.reset) && !link.port;
 /** Return the word for a process that an injected fault keeps from running. */
 export const halted = (process) => ({ paused: 'paused', stopped: 'killed' })[process];
 /** Return the word for a process that is out of order, although no fault was injected into it. */
@@ -44,26 +47,32 @@ export const absent = (process) => ({ exited: 'exited', unresponsive: 'no respon
 /** Describe a link's impairment in a few words. */
 export function describeLink(link) {
   if (!link) return 'healthy';
-  if (link.cut) return 'cut';
+  if (link.cut && !link.port) return 'cut';
   return [
+    link.port && `port ${link.port}`,
+    link.cut && 'cut',
     (link.latency_ms || link.jitter_ms) && `${link.latency_ms}${link.jitter_ms ? ` ± ${link.jitter_ms}` : ''} ms`,
     link.loss && `${+(link.loss * 100).toFixed(1)}% loss`,
     link.bytes_per_s && `${+(link.bytes_per_s / 1000).toFixed(1)} kB/s`,
     link.reset && 'reset',
+    link.silence && 'silenced',
   ].filter(Boolean).join(', ') || 'impaired';
 }
 
-/** Return the effect on all links between `id` and `peers`, in at least one direction. */
+/** Return the effect on all links between `id` and `peers`, in at least one direction, or else on its DNS. */
 export function linksEffect(network, id, peers) {
   const others = peers.filter((peer) => peer !== id);
-  if (!others.length) return null;
+  const onDns = impairment(network, DNS, id) ? EFFECTS.badDns : null;
+  if (!others.length) return onDns;
   const [outbound, inbound] = [
     others.map((peer) => impairment(network, id, peer)),
     others.map((peer) => impairment(network, peer, id)),
   ];
   if (outbound.every(isBlocked)) return inbound.every(isBlocked) ? EFFECTS.isolated : EFFECTS.outboundBlocked;
   if (inbound.every(isBlocked)) return EFFECTS.inboundBlocked;
-  return outbound.every(Boolean) || inbound.every(Boolean) ? EFFECTS.slowLinks : null;
+  const impaired = [outbound, inbound].find((links) => links.every(Boolean));
+  if (!impaired) return onDns;
+  return impaired.some((link) => link.silence || link.port) ? EFFECTS.badLinks : EFFECTS.slowLinks;
 }
 
 /**

@@ -154,6 +154,6 @@ export function circle(props, texts, effect, ...more) {
 export const linkLegend = () => [
   h('span.line', 'healthy'),
   h('span.line.bad', '✕ cut'),
-  h('span.line.warn', '≈ slow'),
+  h('span.line.warn', '≈ impaired'),
   h('span.line.down', 'an end is down'),
 ];

@@ -74,7 +74,8 @@ def scope_of(profile: Profile) -> Scope:
 def draw_faults(profile: Profile) -> Schedule:
     """Draw the fault schedule for the profile's seed from a random subset of the kinds, sorted by start time."""
     rng, scope = stream(profile.seed, "faults"), scope_of(profile)
-    candidates = [name for name, fault in FAULTS.items() if fault.group not in (*SEPARATE_GROUPS, "admin")]
+    simulated = (fault for fault in FAULTS.values() if "sim" in fault.backends)
+    candidates = [fault.name for fault in simulated if fault.group not in SEPARATE_GROUPS]
     # Beside other faults, a replica that has forgotten entries or votes can break any Raft.
     candidates.remove("revert-disk")
     chosen = [kind for kind in rng.sample(candidates, rng.randint(2, 6)) if scope.draw_step(rng, kind)]

@@ -1,10 +1,11 @@
-"""``skerry chaos ls|init|run|sweep|search|faults|inject|heal|proxy``."""
+"""``skerry chaos ls|init|run|exec|sweep|search|faults|inject|heal|proxy``."""
 
 from __future__ import annotations
 
 import asyncio
 import os
 import re
+import shutil
 import sys
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -25,6 +26,7 @@ from chaos.faults.registry import FAULTS, check_supported, find_fault
 from chaos.faults.selectors import check_role
 from chaos.faults.steps import Step, check_fault, check_steps_supported
 from chaos.params import variable_of
+from chaos.scenario.driver_protocol import Driver
 from chaos.scenario.live import hold_fault
 from chaos.scenario.results import (
     REPORT_FILE,
@@ -59,8 +61,9 @@ from skerry.cli.paths import OUTPUT_DIRECTORY
 from skerry.client.discovery import DEV_DIRECTORY, read_cluster_info, token_from_environment
 from skerry.dev.control import DevCluster, RemoteCluster, chaos_token_for, connect_remote
 from skerry.errors import FAILED, OK, UNKNOWN, NoProcessControl, UsageError
-from skerry.experiments import rootless
-from skerry.experiments.driven import accept_driver
+from skerry.experiments import rootless, sudo
+from skerry.experiments.command import fork_harness
+from skerry.experiments.driven import accept_driver, begin_of, driven_scenario
 from skerry.experiments.outside import printable
 from skerry.experiments.runs import (
     Experiment,
@@ -117,6 +120,7 @@ def chaos() -> None:
     Examples:
       skerry chaos run minority-leader
       skerry chaos init compose.yaml
+      skerry chaos exec compose.yaml -- npm test
       skerry chaos inject isolate --target leader --for 5s
     """
 
@@ -391,18 +395,27 @@ def run_scenario(scenario: str, runs: int, driven: bool, verbose: bool, **shared
         raise UsageError("a test drives only one run", hint="leave out --runs, and parametrize the test")
     driver, text = accept_driver(scenario) if driven else (None, "")
     experiment = prepare(scenario, options.overrides(), options.backend, text=text)
+    return _run(experiment, options, driver, runs=runs, verbose=verbose)
+
+
+def _run(experiment: Experiment, options: ExperimentOptions, driver: Driver | None, *, runs: int, verbose: bool) -> int:
     runner = options.runner(experiment, progress)
     runner.driver = driver
-    runner.is_verbose = verbose or driven  # the plugin keeps the progress in a log
+    runner.is_verbose = verbose or (driver is not None and driver.network_fd is None)  # the plugin keeps a log
     parent = prepare_run_directory(options.out) if options.out is not None and runs > 1 else None
+    user = sudo.invoking_user() if driver is not None and driver.network_fd is not None else None
     results = []
     for seed in options.seeds(experiment, runs):
         label = f"{experiment.scenario.name}-seed{seed}"
-        if parent is None:
+        run = partial(runner.run, experiment, seed)
+        if user is not None:
+            with user.acting():  # the directory of a running cluster is root's
+                directory = prepare_run_directory(options.out) if options.out else new_run_directory(Path(RUNS), label)
+        elif parent is None:
             directory = options.results_directory(label)
         else:
             directory = prepare_run_directory(parent / f"seed-{seed}")
-        results.append(runner.run(experiment, seed, directory))
+        results.append(run(directory) if user is None else sudo.run_privately(run, directory, user))
         options.show_in_dashboard(directory, label)
         if options.output != "json":
             print_result(results[-1], verbose=verbose)
@@ -414,6 +427,66 @@ def run_scenario(scenario: str, runs: int, driven: bool, verbose: bool, **shared
     elif runs > 1:
         _print_summary(_summary(results, runs))
     return EXIT_BY_VERDICT[worst_verdict(results)]
+
+
+class _WithCommand(click.Command):
+    """Takes what follows ``--`` as the parameter `command`. Click allows only one argument with many values."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        end = args.index("--") if "--" in args else len(args)
+        rest = super().parse_args(ctx, args[:end])
+        ctx.params["command"] = args[end + 1 :]
+        return rest
+
+
+@chaos.command("exec", cls=_WithCommand)
+@click.argument("files", metavar="FILE... -- COMMAND...", nargs=-1, required=True)
+@click.option(
+    "--prepare",
+    "prepared",
+    multiple=True,
+    metavar="FAULT=TARGET",
+    help="Let the command use this disk fault, or with apply=FILE this update; repeatable.",
+)
+@experiment_options
+@verbose_option
+def exec_command(
+    files: tuple[str, ...], command: list[str], prepared: tuple[str, ...], verbose: bool, **shared: Any
+) -> int:
+    """Deploy a system, and run COMMAND as its member `test`.
+
+    FILE is a Compose file, a manifest, a job file or a scenario. A scenario's faults count from the command's start.
+
+    The command keeps your files, environment, terminal and UID, also under sudo. But its network is the member's: it
+    resolves the system's names, and meets its faults. It can inject faults by HTTP requests to $SKERRY_TEST_URL. See
+    docs/guides/test-suites.md.
+
+    Exit codes: 0 the command and the verdict passed; 1 one of them failed; 6 undecided; 130 interrupted.
+
+    \b
+    Examples:
+      skerry chaos exec compose.yaml -- npm test
+      skerry chaos exec redis.yaml -- pytest
+    """
+    options = ExperimentOptions(backend="proxy", **shared)
+    if not command:
+        raise UsageError("there is no command to run", hint="put it after --, as in `-- pytest`")
+    if options.address is not None or shared_paths():
+        hint = "install Skerry on Linux, and leave out --address; or use the pytest plugin, which can relay connections"
+        raise UsageError("a command can join only the network of a cluster on this machine", hint=hint)
+    if shutil.which(command[0]) is None:
+        raise UsageError(f"the command {command[0]} was not found", hint="check its name, and PATH")
+    if os.geteuid() and options.directory is None:  # only root can join the namespaces of a running cluster
+        options = replace(options, temporary=True)
+    files = tuple(map(os.path.abspath, files))
+    begin = begin_of(f"{Path(command[0]).name} {Path(files[0]).stem}", files[1:], prepared)
+    driver = fork_harness(command, begin.test, files)
+    if isinstance(driver, int):
+        return driver
+    with deferring_signals():
+        text = driven_scenario(files[0], begin, keeps_steps=True)
+        experiment = prepare(files[0], options.overrides(), options.backend, text=text)
+        return _run(experiment, options, driver, runs=1, verbose=verbose)
 
 
 @chaos.command("sweep")
@@ -707,7 +780,7 @@ def list_faults(fault: str | None, backend: str | None, output: str) -> int:
     specs = [spec for spec in specs if backend in (None, *spec.backends, *spec.workload_backends)]
     # The fault exists, but not on this backend. Both branches raise an error that says so.
     if fault is not None and not specs:
-        if FAULTS[fault].group == "admin":
+        if not FAULTS[fault].backends:
             raise UsageError(f"{fault} needs real workloads", hint=f"use --backend {' or '.join(WORKLOAD_BACKENDS)}")
         check_supported([fault], backend or "sim")
     if output == "json":

@@ -101,7 +101,7 @@ function linkGrid(network, members, pick, down) {
       'p.legend',
       h('span', 'Each cell is a link. Arrow keys move between them.'),
       h('span', '✕ cut'),
-      h('span', '≈ slow'),
+      h('span', '≈ impaired'),
       h('span', 'dotted: an end is down'),
     ),
   ];

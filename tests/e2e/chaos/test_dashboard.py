@@ -31,6 +31,11 @@ from tests.support.fakes.responses import document_of
 pytestmark = pytest.mark.browser
 
 HOSTILE = "<img src=x onerror=alert(1)><b id=injected>"
+FORM_FAULTS = (
+    ("silence", {"target": "job:db"}, "Link from peer.0 to db.0: silenced"),
+    ("isolate", {"target": "job:db", "port": "8000"}, "Link from peer.0 to db.0: port 8000, cut"),
+    ("failing-dns", {"target": "job:peer/0"}, "bad DNS"),
+)
 
 
 @pytest.fixture(scope="module")
@@ -132,6 +137,22 @@ async def test_clicks_cut_delay_and_kill_real_allocations(tmp_path):
             await press(page, "Heal the selection")
             await wait_for_script(page, drawn("Link from db.0 to peer.0: healthy"))
             assert await reaches_db("peer.0")
+
+            application = page.url
+            for fault, fields, mark in FORM_FAULTS:
+                await page.goto(application.partition("#")[0] + "#/")
+                await page.click("[data-key=f]")
+                await page.select_option("[name=fault]", fault)
+                for name, value in fields.items():
+                    await page.fill(f"dialog [name={name}]", value)
+                await page.click("dialog [type=submit]")
+                await page.wait_for_selector(".faults button")
+                await page.goto(application)
+                is_marked = f"document.querySelector('.topology').outerHTML.includes('{mark}')"
+                await wait_for_script(page, is_marked)
+                assert await reaches_db("peer.0") == (fault == "silence")
+                await press(page, "Heal all")
+                await wait_for_script(page, f"!{is_marked}")
 
             await press(page, "peer")  # a job's page draws its whole application
             await shows(page, "Placement")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import signal
 import sys
@@ -64,6 +65,30 @@ def test_connections_meet_the_faults_of_their_side_without_root(project):
     write_echo_project(project)
     output = run_pytest(project, WITHOUT_ROOT)
     assert "1 passed" in output, output
+
+
+@pytest.mark.slow
+def test_each_test_of_a_shared_system_answers_for_itself(project):
+    (project / "echo.yaml").write_text(ECHO_JOB)
+    (project / "sleeper.yaml").write_text("{name: sleeper, command: [sleep, infinity]}")
+    shutil.copy(Path(__file__).with_name("suites") / "shared.py", project / "test_shared.py")
+    output = run_pytest(project, AS_ROOT, "-rA")
+    outcomes = re.findall(r"^(PASSED|FAILED|ERROR) test_shared.py::(\S+)", output, re.MULTILINE)
+    outcomes.remove(("ERROR", "TestHeldFault::test_works_but_its_fixture_errs_for_a_late_crash"))
+    assert len(outcomes) == 11, output
+    assert all(outcome == ("FAILED" if "fails" in name else "PASSED") for outcome, name in outcomes), output
+    assert "a relay cannot show" in output
+    result = read_result(next(project.glob("runs/*")))
+    assert "no-crash" in result.failed
+    assert any("sleeper.0 opened no port in time" in note for note in result.notes), "it was awaited for 30 s"
+
+
+@pytest.mark.slow
+def test_system_still_runs_in_the_debugger(project):
+    (project / "echo.yaml").write_text(ECHO_JOB)
+    (project / "test_it.py").write_text('def test_it(skerry):\n  system = skerry.deploy("echo.yaml")\n  assert False')
+    (project / ".pdbrc").write_text("p system.members()\ncontinue\n")
+    assert "['job:echo/0', 'job:echo/1']" in run_pytest(project, AS_ROOT, "--pdb")
 
 
 @pytest.mark.parametrize(

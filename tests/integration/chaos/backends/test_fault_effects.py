@@ -51,6 +51,7 @@ def test_every_claimed_effect_has_a_measurement() -> None:
     claimed -= {*CLOCK_EFFECTS, *SYNC_EFFECTS}  # in test_machine_faults.py
     claimed -= set(POWER_EFFECTS)  # in tests/e2e/chaos/test_replica_disks.py
     claimed -= {"files"}  # in tests/e2e/chaos/test_volume_faults.py
+    claimed -= {"silence", "port"}  # in tests/e2e/chaos/suites/connections.py
     assert claimed - {*LINK_EFFECTS, *PROCESS_EFFECTS} == set()
 
 

@@ -24,7 +24,8 @@ def checked(fault, **fields):
 
 def test_every_parameter_is_a_step_field_and_some_fault_takes_it():
     timing = {"t", "for", "on", "within", "of", "pattern", "count"}
-    fields = {field.encode_name for field in msgspec.structs.fields(Step)} - {"id", "fault", "heal", "search", *timing}
+    others = {"id", "fault", "heal", "search", "may_be_idle"}
+    fields = {field.encode_name for field in msgspec.structs.fields(Step)} - timing - others
     assert fields == set(parameters.PARAMETERS) == {name for spec in FAULTS.values() for name in spec.parameters}
     assert len(syscalls.CRASH_POINTS) == parameters.CRASH_POINTS
 
@@ -59,7 +60,7 @@ def test_invalid_step_is_rejected(fault, fields, words):
 
 
 def test_unsupported_fault_names_the_backends_that_have_it():
-    check_supported(FAULTS.keys() - {"command", "apply"}, "sim")
+    check_supported(FAULTS.keys() - {"command", "apply", "silence", "failing-dns", "slow-dns"}, "sim")
     with pytest.raises(FaultUnsupported, match=r"proxy backend does not support loss .*--backend sim or netns"):
         check_supported(["kill", None, "loss"], "proxy")
 

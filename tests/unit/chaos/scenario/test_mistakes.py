@@ -147,7 +147,7 @@ def test_inject_suggests_the_selector_of_a_job(options: str, capsys: pytest.Capt
 
 def test_generated_text_gets_no_line_number(source: str) -> None:
     with pytest.raises(ScenarioInvalid, match=r"mine\.toml: at"):
-        parse_scenario(GOOD.replace('"16s"', "16"), source, is_generated=True)
+        parse_scenario(GOOD.replace('"16s"', "16"), source, has_test=True)
 
 
 def _fields(value: Any, path: FieldPath = ()) -> Iterator[tuple[Any, FieldPath]]:

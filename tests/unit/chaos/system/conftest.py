@@ -13,8 +13,8 @@ from chaos.backends.protocols import (
 )
 from chaos.scenario.runner import Run, evaluate_run
 from chaos.scenario.schema import parse_scenario
-from chaos.system import experiment
-from chaos.trace.reader import read_trace
+from chaos.system import experiment, recent_crashes
+from chaos.trace.reader import TraceTail, read_trace
 from chaos.verdict.stalls import now_s
 from cluster.telemetry.trace import file_tracer
 from tests.support.fakes.system import (
@@ -46,12 +46,25 @@ def run(tmp_path, monkeypatch):
             {rest}"""
         if not table:  # neither clients nor a readiness check
             text = text.partition("[clients]")[0].replace('ready = "ready", ', "") + rest
-        scenario = parse_scenario(text, str(tmp_path / "own.toml"))
+        scenario = parse_scenario(text, str(tmp_path / "own.toml"), has_test=driver is not None)
         clock = SimpleNamespace(now_ns=lambda: int(now_s() * 1e9), wall_ns=lambda: int((1000 + now_s()) * 1e9))
         tracer = cluster.tracer = file_tracer("client", tmp_path / "trace", clock, incarnation="00000001", meta={})
+
+        async def tail(*kinds):
+            read = TraceTail(tmp_path / "trace", *kinds).read_all
+
+            async def flush_and_read():
+                tracer.flush()
+                return read()
+
+            return flush_and_read
+
+        monkeypatch.setattr(recent_crashes, "time", SimpleNamespace(time=lambda: 1000 + now_s()))
         execution = Run(
             scenario,
-            LiveBackend("proxy", cluster, cluster, cluster, tracer, workloads=cluster),
+            LiveBackend(
+                "proxy", cluster, cluster, cluster, tracer, workloads=cluster, events=SimpleNamespace(tail=tail)
+            ),
             "c1",
             Random(1),
             driver=driver,
