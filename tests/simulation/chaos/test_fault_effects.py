@@ -136,8 +136,9 @@ def test_fault_without_a_measurement_fails(monkeypatch: pytest.MonkeyPatch) -> N
         measure_network_fault("ring")
 
 
-def test_the_simulator_supports_every_fault() -> None:
-    assert [name for name, spec in FAULTS.items() if "sim" not in spec.backends] == ["command", "apply"]
+def test_the_simulator_supports_every_fault_that_needs_no_real_workload() -> None:
+    unsupported = [name for name, spec in FAULTS.items() if "sim" not in spec.backends]
+    assert unsupported == ["silence", "failing-dns", "slow-dns", "command", "apply"]
 
 
 # -- all other faults ---------------------------------------------------------------------------

@@ -95,7 +95,7 @@ def test_about_one_seed_in_twenty_runs_over_http(plans):
 
 def test_every_kind_of_fault_is_drawn_and_no_seed_has_them_all(plans):
     drawn = {fault.fault for plan in plans for fault in plan.faults}
-    assert drawn == set(FAULTS) - {"command", "apply", "revert-disk"}
+    assert drawn == set(FAULTS) - {"command", "apply", "silence", "failing-dns", "slow-dns", "revert-disk"}
     assert max(len({fault.fault for fault in plan.faults}) for plan in plans) <= 10
 
 
