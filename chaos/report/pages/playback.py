@@ -209,7 +209,10 @@ def _replicas(timeline: Timeline, phases: _Steps[Phase | None]) -> Iterator[tupl
 
 
 def _replica(timeline: Timeline, name: str, role: _Steps[Bar | None], phases: _Steps[Phase | None]) -> Track[Member]:
-    own = (event for event in timeline.trace.kind("process") if event.n == name)
+    own = [event for event in timeline.trace.kind("process") if event.n == name]
+    # A process can start at the very time at which its predecessor ends, and then have the lower logical time.
+    age = {incarnation: number for number, incarnation in enumerate(dict.fromkeys(event.inc for event in own))}
+    own.sort(key=lambda event: age[event.inc])
     ends = {"start": False, "stop": True, "fail": True}
     has_exited = _Steps(False, ((timeline.us(e), ends[e.text("do")]) for e in own if e.text("do") in ends))
 

@@ -82,7 +82,7 @@ def story_of(trace: Trace, name: str) -> str:
     return "\n".join(step.text for step in life.steps)
 
 
-@pytest.mark.parametrize("seed", sample(range(50), in_ci=[2, 13, 26], in_gate=[2]))
+@pytest.mark.parametrize("seed", sample(range(50), in_ci=[2, 13, 26, 41], in_gate=[2]))
 def test_picture_of_a_fuzzed_run_agrees_with_the_true_state(tmp_path: Path, seed: int) -> None:
     witness = Witness()
     with quiet_log():
