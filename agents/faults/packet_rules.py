@@ -47,7 +47,8 @@ _NEW_CONNECTIONS_MAX: Final = 1 << 20
 """How many connections can begin while older ones are silenced."""
 _RANDOM_MAX: Final = 0xFFFF_FFFF
 _PHASES: Final = {
-    "count_blocked": "forwarded",
+    "count_blocked": "blocked",
+    "reject": "rejected",
     "block": "forwarded",
     "lose": "forwarded",
     "count_relayed": "relays",
@@ -59,6 +60,8 @@ next phase. Overlapping faults therefore all count it, although only one of them
 """
 _BASE_CHAINS: Final = {
     "renewals": "output priority -400",
+    # Before the drops of every table in the namespace, or a reset would spare the connections that a fault has cut.
+    "rejected": "forward priority 9",
     "forwarded": "forward priority 10",
     "delivered": "input priority 10",
     "translated": "postrouting priority 110",
@@ -74,7 +77,7 @@ class Span(NamedTuple):
     is_masqueraded: bool = False
     """Whether it is another node's own address, and stands only for the connections of that node's workloads."""
     host_ports: tuple[HostPort, ...] = ()
-    """If there are any, it is a node's own address, and stands only for these ports."""
+    """If set, the span is a node's own address, and matches only these ports."""
 
     def includes(self, address: int) -> bool:
         """Return whether an address is in the span, whatever the port."""
@@ -204,13 +207,14 @@ def render(
 
 def _chains(faults: Sequence[tuple[ActiveFault, list[Route]]], relays: Sequence[str]) -> dict[str, list[str]]:
     """Return the rules of every chain, by its name. See `_PHASES` for the order in which a packet passes them."""
-    chains: dict[str, list[str]] = {name: [] for name in (*_BASE_CHAINS, "relays", "delays")}
+    chains: dict[str, list[str]] = {name: [] for name in (*_BASE_CHAINS, "blocked", "relays", "delays")}
     chains["delays"].append(f"meta mark & {_HELD_MARK} != 0 return")
     # A link from an allocation to its own node does not include the allocation, which may call its own service.
     ends = {end for _, routes in faults for route in routes for end in (route.source, route.target)}
     hairpins = sorted(f"{end} . {end}" for end in ends if end.is_local and end.first == end.last)
-    if hairpins:
-        chains["forwarded"].append(f"ip saddr . ip daddr {_set(hairpins)} accept")
+    for name in ("rejected", "forwarded") if hairpins else ():
+        chains[name].append(f"ip saddr . ip daddr {_set(hairpins)} accept")
+    chains["forwarded"].append("jump blocked")
     # A fault's chains are entered only while its lease exists, so the kernel ends the fault if the agent dies.
     for phase, caller in _PHASES.items():
         for active, _ in faults:
@@ -303,7 +307,8 @@ def _rules(active: ActiveFault, route: Route) -> Iterator[tuple[str, str]]:
         # Where a connection has ended already, its two ends respond to `idle_connections` with SYN-ACK and RST.
         is_real = "tcp flags & (syn | ack) != syn | ack tcp flags & rst == 0"
         yield "count_blocked", f"{segments} {is_real} {count} return"
-        yield "block", f"{segments} reject with tcp reset"
+        yield "reject", f"{segments} jump blocked"
+        yield "reject", f"{segments} reject with tcp reset"
     for segments in on_connections if effect.silence else ():
         yield "count_blocked", f"{segments} tcp flags & (syn | ack) == syn add @new_{active.token} {{ ct id }}"
         yield "count_blocked", f"{segments} ct id != @new_{active.token} {count} return"

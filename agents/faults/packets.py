@@ -83,7 +83,7 @@ class PacketFaults:
                     raise OSError("cannot start the fault's lease, because packets to 127.0.0.1 miss its rule")
                 active.expires_s = time.monotonic() + ttl_ms / 1000
                 await self._save_failing_dns()
-                # Also at a renewal, because another fault may have dropped the packets.
+                # Also at a renewal, because a socket that has just answered such a packet ignores the next one.
                 if fault.effect.reset and self._network.workloads:
                     await asyncio.to_thread(idle_connections.provoke, active)
             except OSError:

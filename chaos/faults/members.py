@@ -105,7 +105,7 @@ class MemberWatcher:
         self._watched |= self.jobs
 
     def add_test(self, allocation: str) -> None:
-        """Watch the allocation that stands for a test. It is no part of the system, and has no roles."""
+        """Watch the allocation of the member ``test``. It is not part of the system, and has no roles."""
         self._test = allocation
         self._watched.add(job_of(allocation))
 

@@ -197,7 +197,7 @@ class System:
             warnings.warn(text, stacklevel=1)
 
     def _finish(self) -> list[str]:
-        """End a run of the plugin's own. Return why its verdict is not a pass, unless a test has failed for that."""
+        """End the run if the plugin started it. Return the verdict's failures that no test has reported yet."""
         if self._has_finished or not isinstance(self._run, Command) or self.directory is None:
             return []
         self._has_finished = True

@@ -27,7 +27,7 @@ class User(Struct, frozen=True):
 
     @contextlib.contextmanager
     def acting(self) -> Iterator[None]:
-        """Have only this user's access to files during the block."""
+        """Switch the effective UID and groups to this user's during the block."""
         gid, groups = os.getegid(), os.getgroups()
         try:
             os.setgroups(self.groups)

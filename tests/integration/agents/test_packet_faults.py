@@ -297,6 +297,17 @@ def test_cut_stalls_open_connections_until_the_heal_and_reset_ends_them(world: W
 
 
 @both_layouts
+@pytest.mark.parametrize("earlier", [CUT, LinkEffect(silence=True)], ids=["cut", "silence"])
+def test_reset_ends_idle_connections_although_another_fault_drops_them(world: World, earlier: LinkEffect) -> None:
+    ends = connect(world.client, world.far, VIP)
+    world.put("earlier", earlier, (CLIENT, FAR), (FAR, CLIENT))
+    world.put("reset", LinkEffect(reset=True), (CLIENT, FAR))
+    for idle_end in ends:
+        with pytest.raises(ConnectionResetError):
+            idle_end.recv(9)
+
+
+@both_layouts
 def test_faults_cover_the_published_ports_of_every_node(world: World) -> None:
     far, (first, second) = world.far, world.nodes
     callers = {CLIENT: world.client, "n/beside.0": world.run(1, "n/beside.0")}

@@ -81,8 +81,8 @@ def is_at_fault(store: StateStore, job: JobRecord, step: Step, now_ms: int) -> b
 def undisturbed_since_ms(store: StateStore, job: JobRecord, unready: Sequence[int]) -> int:
     """Return since when the revision has failed without being displaced, in Unix milliseconds, or 0 for all along.
 
-    An allocation may be displaced and placed anew between two steps of the rollout. The time before that must not count
-    against the revision. But one allocation that fails undisturbed is proof enough.
+    An allocation may be displaced and placed again between two steps of the rollout. The time before that must not
+    count against the revision. But one allocation that fails undisturbed is proof enough.
     """
     failing = [ordinal for ordinal in unready if _fails_to_run(store, job, job.newest_row(ordinal))]
     times_ms = [_last_displaced_ms(store, job, ordinal) for ordinal in failing or unready]
