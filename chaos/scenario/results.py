@@ -108,9 +108,9 @@ class RunResult(Struct, frozen=True):
 
     @property
     def unmet_claims(self) -> list[Claim]:
-        """The claims that did not hold. The one that best explains the verdict is first, and waived ones are last."""
-        waived = [claim for claim in self.claims if claim.waived and claim.status != "held"]
-        return [*objections(self.claims), *waived]
+        """The claims that did not hold. The best explanation of the verdict is first; those that do not count, last."""
+        ignored = [claim for claim in self.claims if not claim.counts and claim.status != "held"]
+        return [*objections(self.claims), *ignored]
 
     @property
     def conclusion(self) -> str:

@@ -62,6 +62,7 @@ from chaos.trace.events import Trace
 from chaos.trace.members import member_name
 from chaos.trace.reader import CAPTURE_FILE
 from chaos.trace.sentence import pluralise
+from chaos.verdict.assertions import SCOPE_NOTE
 from chaos.verdict.claims import COMPLETE_HISTORY, CONVERGED, RECOVERED, STATUS_OF, Claim
 from chaos.verdict.crash_evidence import CrashEvidence
 from chaos.verdict.exits import MemberExits
@@ -671,7 +672,9 @@ class SystemExperiment:
         evidence = self.assertions.evidence
         if evidence.uncollected and self._has_begun:
             self.notes.append(f"SDK assertions cannot be collected from {', '.join(evidence.uncollected)}")
-        if self.suite is not None and self._has_begun and not evidence.records:
+        if evidence.records:
+            self.notes.append(SCOPE_NOTE)
+        elif self.suite is not None and self._has_begun:
             self.notes.append("the suite reported no assertions, so only the exit codes of its commands were checked")
         for name, record in evidence.records.items():
             if record.outcome in ("held", "violated"):
@@ -741,7 +744,8 @@ class SystemExperiment:
             stall: Describes a severe stall of the machine, if there was one.
             unhealed: Describes a fault that Skerry did not end, or after which it did not start a member.
         """
-        assertions = [claim.excused(self._disk_limit) for claim in self.assertions.evidence.claims()]
+        test_commands = self.suite.coverage() if self.suite else {}
+        assertions = [claim.excused(self._disk_limit) for claim in self.assertions.evidence.claims(test_commands)]
         of_suite = self.suite.claims() if self.suite else []
         if not self._has_begun:  # a violation may be the reason why the system never became ready
             return None, [claim for claim in assertions if claim.status == "violated"] + of_suite

@@ -8,7 +8,8 @@ from typing import Final, Literal
 from msgspec import Struct
 from msgspec.structs import replace
 
-Status = Literal["held", "violated", "undecided"]
+Status = Literal["held", "violated", "undecided", "skipped"]
+"""A claim is `skipped` if Skerry chose not to run the code that makes it."""
 Kind = Literal["safety", "liveness", "validity"]
 
 RECOVERED: Final = "recovered"
@@ -59,6 +60,11 @@ class Claim(Struct, frozen=True):
     is_reached: bool | None = None
 
     @property
+    def counts(self) -> bool:
+        """Whether the verdict depends on the claim."""
+        return not self.waived and self.status != "skipped"
+
+    @property
     def label(self) -> str:
         """The status, with the waiver if there is one."""
         return f"waived ({self.status})" if self.waived else self.status
@@ -103,7 +109,7 @@ def validity_claim(name: str, summary: str, problems: Sequence[str]) -> Claim:
 
 def objections(claims: Iterable[Claim]) -> list[Claim]:
     """Return the claims that prevent a pass: violations first, and then the likely causes of undecided claims."""
-    unmet = (claim for claim in claims if claim.status != "held" and not claim.waived)
+    unmet = (claim for claim in claims if claim.status != "held" and claim.counts)
     causes = (UNDISTURBED, HEALED, HARNESS, STEPS, EXERCISED)
     return sorted(
         unmet,
@@ -117,7 +123,7 @@ def objections(claims: Iterable[Claim]) -> list[Claim]:
 
 def decide(claims: Sequence[Claim]) -> Literal["pass", "fail", "unknown"]:
     """Return the verdict."""
-    statuses = {claim.status for claim in claims if not claim.waived}
+    statuses = {claim.status for claim in claims if claim.counts}
     if "violated" in statuses:
         return "fail"
     return "pass" if statuses == {"held"} else "unknown"

@@ -14,6 +14,7 @@ import msgspec
 from msgspec import Struct
 
 TEXT_BYTES_MAX: Final = 2000
+COMMANDS_BYTES_MAX: Final = 16_000
 RECORDS_MAX: Final = 3000
 """For each outcome, so that a flood of other assertions leaves room for the violations."""
 _OTHER_EVENT: Final = re.compile(rb'\s*\{\s*"[^"]*"')
@@ -24,7 +25,12 @@ Outcome = Literal["declared", "missed", "held", "violated"]
 
 
 class Record(Struct, frozen=True):
-    """The first time that an assertion had an outcome. `at` is its file's modification time, in Unix seconds."""
+    """The first time that an assertion had an outcome.
+
+    Attributes:
+        at: Its file's modification time, in Unix seconds.
+        commands: The test commands that can reach it, if Skerry's scan found that nothing else can.
+    """
 
     kind: AssertionKind
     message: str
@@ -34,6 +40,7 @@ class Record(Struct, frozen=True):
     file: str = ""
     line: str = ""
     details: str = ""
+    commands: tuple[str, ...] = ()
 
 
 class AssertionReport(Struct):
@@ -64,6 +71,7 @@ class _Assertion(Struct, frozen=True):
     condition: bool
     location: dict[str, Any] | None = None
     details: Any = None
+    skerry_commands: tuple[str, ...] = ()
 
     def meaning(self) -> tuple[AssertionKind, Outcome]:
         """Return its kind, and its outcome if it was hit."""
@@ -79,7 +87,7 @@ class Parser:
 
     def __init__(self, report: AssertionReport) -> None:
         self._report = report
-        self._seen: set[tuple[AssertionKind, str, Outcome]] = set()
+        self._seen: set[tuple[AssertionKind, str, Outcome, tuple[str, ...]]] = set()
         self._counts = Counter[Outcome]()
 
     def add(self, line: bytes, allocation: str, at_s: float) -> bool:
@@ -104,7 +112,10 @@ class Parser:
         kind, outcome = assertion.meaning()
         outcome = outcome if assertion.hit else "declared"
         message = _clip(assertion.message)
-        if (kind, message, outcome) in self._seen:
+        commands = assertion.skerry_commands
+        if assertion.hit or len(json.dumps(commands)) > COMMANDS_BYTES_MAX:
+            commands = ()
+        if (kind, message, outcome, commands) in self._seen:
             return
         if self._counts[outcome] >= RECORDS_MAX:
             self._report.gap = f"there are more than {RECORDS_MAX} assertions; keep values out of their messages"
@@ -112,9 +123,11 @@ class Parser:
         location = assertion.location or {}
         file, line = _clip(location.get("file") or ""), _clip(location.get("begin_line") or "")
         details = _clip(json.dumps(assertion.details, ensure_ascii=False)) if assertion.details else ""
-        self._seen.add((kind, message, outcome))
+        self._seen.add((kind, message, outcome, commands))
         self._counts[outcome] += 1
-        self._report.records.append(Record(kind, message, outcome, allocation, at_s, file, line, details))
+        self._report.records.append(
+            Record(kind, message, outcome, allocation, at_s, file, line, details, tuple(map(_clip, commands)))
+        )
 
 
 def _clip(value: object) -> str:

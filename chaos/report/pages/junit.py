@@ -44,7 +44,7 @@ def write_run_junit(result: RunResult, path: Path) -> None:
     cases = [_Case("verdict", problem, "; ".join(result.reasons), details)]
     numbers = Counter[str]()
     for claim in result.claims:
-        problem = "skipped" if claim.waived else {"violated": "failure", "undecided": "error"}.get(claim.status)
+        problem = {"violated": "failure", "undecided": "error"}.get(claim.status) if claim.counts else "skipped"
         numbers[claim.name] += 1
         name = claim.name if numbers[claim.name] == 1 else f"{claim.name}-{numbers[claim.name]}"
         lines = (claim.summary, *claim.evidence, *claim.warning_lines)

@@ -11,6 +11,7 @@ from agents.faults.assertions.records import AssertionReport
 from chaos.backends.protocols import NoResponse, NotSent, Workloads
 from chaos.errors import ChaosError
 from chaos.system.assertions import catalog
+from chaos.system.suites.templates import PREFIXES
 from chaos.system.waiting import is_set_within
 from chaos.trace.members import member_name
 from chaos.verdict.assertions import Assertions
@@ -116,7 +117,7 @@ class AssertionCollector:
     async def _scan(self, member: str) -> None:
         """Make a member declare the assertions in its Python files, including those that it has not reached."""
         files = {record.file for record in self.evidence.records.values() if record.file.endswith(".py")}
-        command = ("python3", "-I", "-", *sorted(filter(str.isprintable, files))[:SCAN_FILES_MAX])
+        command = ("python3", "-I", "-", ",".join(PREFIXES), *sorted(filter(str.isprintable, files))[:SCAN_FILES_MAX])
         script = inspect.getsource(catalog).encode()
         with contextlib.suppress(NotSent, NoResponse):
             done = await self._workloads.run(member, command, stdin=script, timeout_s=SCAN_TIMEOUT_S)

@@ -50,6 +50,8 @@ class SuiteRun:
         self._plan = Plan()
         self._hosts: dict[str, list[str]] = {}
         """The allocations that have each command."""
+        self._strays: set[str] = set()
+        """The programs in the templates that are neither commands nor helpers."""
         self._running = Counter[str]()
         self._tasks: list[asyncio.Task[None]] = []
         self._problems: list[str] = []
@@ -59,10 +61,15 @@ class SuiteRun:
         """Find the commands in these members, and run the setup. Return whether the drivers can start."""
         for allocation in sorted(allocations):
             await self._discover(allocation)
-        if len(self._hosts) > templates.COMMANDS_MAX:
+        if len(self._hosts) + len(self._strays) > templates.COMMANDS_MAX:
             self._problems.append(f"the suite has more than {templates.COMMANDS_MAX} commands")
         if self._problems:
             return False
+        # The rest still runs, and may find a bug. But a pass would vouch for a check that its author expects to run.
+        for path in sorted(self._strays):
+            if prefix := templates.intended_prefix(path):
+                self._problems.append(f"{path} is not a test command; did you mean {prefix}? If not, add helper_")
+                self._say(self._problems[-1])
         try:
             self._plan = templates.choose_plan(self._hosts, self.settings, self._seed)
         except ScenarioInvalid as error:
@@ -83,7 +90,9 @@ class SuiteRun:
             if states.get(allocation, "exited") != "exited":  # a one-off task may have just completed
                 self._problems.append(f"the test commands in {member} could not be listed: {failure}")
             return
-        for command, is_runnable in templates.parse_listing(done.stdout).items():
+        commands, strays = templates.parse_listing(done.stdout)
+        self._strays.update(path for path in strays if self.settings.template in ("", template_of(path)))
+        for command, is_runnable in commands.items():
             if is_runnable:
                 self._hosts.setdefault(command, []).append(allocation)
             elif self.settings.template in ("", template_of(command)):
@@ -218,5 +227,6 @@ class SuiteRun:
             "templates that did not run": set(map(template_of, unused - own)),
             "commands that did not run": own,
             "commands that never ran to their end": self.runner.started.keys() - self.runner.finished.keys(),
+            "programs that were ignored, because they have neither a command's prefix nor helper_": self._strays,
         }
         return tuple(f"{label}: {', '.join(sorted(names))}" for label, names in gaps.items() if names)

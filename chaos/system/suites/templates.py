@@ -5,7 +5,9 @@ The meaning of each prefix is from "Test commands" in the documentation of Antit
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Iterable, Sequence
+from difflib import SequenceMatcher
 from random import Random
 from typing import Final, TypeVar
 
@@ -25,16 +27,23 @@ EVENTUALLY: Final = "eventually_"
 FINALLY: Final = "finally_"
 DRIVERS: Final = (PARALLEL, SERIAL, SINGLETON)
 PREFIXES: Final = (FIRST, *DRIVERS, ANYTIME, EVENTUALLY, FINALLY)
+SIMILARITY_MIN: Final = 0.8
+"""How alike a mistyped word is: ``final`` counts as ``finally``, but ``finalize`` does not."""
 
 LIST_SCRIPT: Final = f"""\
 [ -e {TEST_DIRECTORY} ] || exit 0
 cd {TEST_DIRECTORY} || exit
-for file in */*; do
+for file in * */*; do
     if [ -f "$file" ] && [ -x "$file" ]; then echo "runnable $file"
     elif [ ! -r "$file" ] || [ "$(head -c 2 "./$file")" = '#!' ]; then echo "broken $file"
+    else continue
     fi
+    case $(head -c 4 "./$file") in '#!'* | ?ELF) echo "program $file" ;; esac
 done"""
-"""Lists a member's files. Those that are neither programs nor scripts, such as a command's source, are left out."""
+"""Lists a member's files, except for those that are neither executable nor scripts, such as a command's source.
+
+A second line marks each program, because data files are often executable too.
+"""
 
 T = TypeVar("T")
 
@@ -67,14 +76,33 @@ def with_prefix(commands: Iterable[str], *prefixes: str) -> list[str]:
     return sorted(command for command in commands if command.partition("/")[2].startswith(prefixes))
 
 
-def parse_listing(output: bytes) -> dict[str, bool]:
-    """Return the commands in the output of `LIST_SCRIPT`, and whether each can be executed."""
-    commands = {}
+def parse_listing(output: bytes) -> tuple[dict[str, bool], set[str]]:
+    """Read the output of `LIST_SCRIPT`, without the helpers.
+
+    Returns:
+        The commands, with whether each can be executed, and the programs whose names have no prefix.
+    """
+    commands, strays = {}, set()
     for line in output.decode(errors="replace").splitlines():
         state, _, path = line.partition(" ")
-        if path.isprintable() and not path.startswith("helper_") and with_prefix([path], *PREFIXES):
+        if not path.isprintable() or "/helper_" in f"/{path}":
+            continue
+        is_command = bool(with_prefix([path], *PREFIXES))
+        if is_command and state != "program":
             commands[path] = state == "runnable"
-    return commands
+        elif not is_command and state == "program":
+            strays.add(path)
+    return commands, strays
+
+
+def intended_prefix(path: str) -> str:
+    """Return the prefix that the name in ``TEMPLATE/FILE`` almost has, or ""."""
+    words = [*re.split("[^a-z]+", path.partition("/")[2].lower()), ""]
+    for prefix in PREFIXES:
+        pairs = zip(words, prefix.split("_")[:-1], strict=False)
+        if all(SequenceMatcher(None, word, expected).ratio() >= SIMILARITY_MIN for word, expected in pairs):
+            return prefix
+    return ""
 
 
 def usable_templates(commands: Collection[str], suite: Suite) -> list[str]:

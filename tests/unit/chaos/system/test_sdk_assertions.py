@@ -9,11 +9,15 @@ from antithesis.catalog import scan_source
 from msgspec.structs import replace
 
 from agents.faults.assertions.files import AssertionFiles
+from agents.faults.assertions.records import AssertionReport, Parser
 from chaos.errors import AgentRefused, AgentUnreachable
-from chaos.system.assertions.catalog import declarations
+from chaos.system.assertions.catalog import Usage, declarations
 from chaos.system.assertions.collector import AssertionCollector
+from chaos.system.suites.templates import PREFIXES
+from chaos.verdict.assertions import SCOPE_NOTE, Assertions
+from chaos.verdict.claims import decide
 from tests.support.assertions import line, member_directory
-from tests.support.fakes.system import KILL, REFUSED, SET, Cluster, always
+from tests.support.fakes.system import KILL, REFUSED, SET, Cluster, always, claim_of
 from tests.support.virtual_loop import run_virtually
 
 NO_CAPTURE = ', capture = "off"'
@@ -117,3 +121,83 @@ other.always(x, "e", {})
     messages = {entry["message"] for entry in declarations(source.encode(), "x.py")}
     assert messages == set("abcd")
     assert messages >= {entry.message for entry in scan_source(source, "x.py")} >= set("abc")
+
+
+def test_pass_says_which_processes_its_assertions_cover(run, tmp_path):
+    output = line() + line("x", "reachability", must_hit=False, hit=False)
+    result = run(Asserting(tmp_path, output), SET, system=NO_CAPTURE)
+    assert SCOPE_NOTE in result.notes
+    assert claim_of(result, "always: sum").summary == "never reported false"
+    assert claim_of(result, "unreachable: x").summary == "never reported as reached in this run"
+
+
+def declared(*commands, **fields):
+    return line(hit=False, skerry_commands=commands, **fields)
+
+
+COVERAGE = {"a/ran": 3, "a/unchosen": 0}
+
+
+@pytest.mark.parametrize(
+    ("lines", "test_commands", "status", "is_reached"),
+    [
+        ([declared("a/unchosen")], COVERAGE, "skipped", False),
+        ([declared("b/of-an-excluded-template")], COVERAGE, "skipped", None),
+        ([declared("a/unchosen", must_hit=False)], COVERAGE, "skipped", None),
+        ([declared("a/unchosen", "a/ran")], COVERAGE, "undecided", False),
+        ([declared("a/unchosen"), declared("a/ran")], COVERAGE, "undecided", False),
+        ([declared("a/unchosen"), declared(), declared("b/other")], COVERAGE, "undecided", False),
+        ([declared("a/unchosen")], {}, "undecided", False),
+        ([declared(*map(str, range(9000)))], COVERAGE, "undecided", False),
+        ([declared("a/unchosen"), line()], COVERAGE, "held", True),
+        ([declared("a/unchosen"), line(condition=False, skerry_commands=["a/unchosen"])], COVERAGE, "violated", None),
+    ],
+)
+def test_assertion_is_skipped_only_if_nothing_that_ran_has_it(lines, test_commands, status, is_reached):
+    report, evidence = AssertionReport(), Assertions()
+    parser = Parser(report)
+    assert all(parser.add(text, "c1/db.0", 0) for text in lines)
+    for record in report.records:
+        evidence.add(record)
+    claims = evidence.claims(test_commands)
+    assert (claims[0].status, claims[0].is_reached) == (status, is_reached)
+    assert decide(claims) == {"undecided": "unknown", "violated": "fail"}.get(status, "pass")
+
+
+SUITE = {
+    "a/parallel_driver_x.py": "from helper_lib import load  # not verify\nload()",
+    "a/finally_x.py": "import helper_lib\nhelper_lib.verify()\ndef unused(): pass",
+    "a/eventually_x.sh": "#!/bin/sh\nexec python3 -m helper_package",
+    "a/helper_lib.py": "def load(): inner()\ndef inner(): pass\ndef verify(): pass\ndef plugin(): pass",
+    "a/helper_package/__main__.py": "import shared",
+    "a/helper_server.py": "from helper_state import save",
+    "a/helper_state.py": "def save(): pass",
+    "b/anytime_x.py": "from helper_lib import verify",
+    "b/helper_lib.py": "def verify(): return 'b'",
+    "helper_common/shared.py": "@hook\ndef registered(): pass\ndef spare(): pass",
+}
+
+
+@pytest.mark.parametrize(
+    ("file", "part", "commands"),
+    [
+        ("a/finally_x.py", "unused", ["a/finally_x.py"]),
+        ("a/helper_lib.py", "", ["a/finally_x.py", "a/parallel_driver_x.py"]),
+        ("a/helper_lib.py", "inner", ["a/parallel_driver_x.py"]),
+        ("a/helper_lib.py", "verify", ["a/finally_x.py"]),
+        ("b/helper_lib.py", "verify", ["b/anytime_x.py"]),
+        ("a/helper_lib.py", "plugin", ["a/eventually_x.sh", "a/finally_x.py", "a/parallel_driver_x.py"]),
+        ("helper_common/shared.py", "", ["a/eventually_x.sh"]),
+        ("helper_common/shared.py", "spare", []),
+        ("a/helper_state.py", "save", []),
+        ("../system/store.py", "", []),
+    ],
+)
+def test_scan_finds_the_commands_that_can_reach_an_assertion(tmp_path, file, part, commands):
+    tests, files = tmp_path / "v1", SUITE | {"../system/store.py": "serve()"}
+    for name, text in files.items():
+        (tests / name).parent.mkdir(parents=True, exist_ok=True)
+        (tests / name).write_text(text)
+    (tests / "a/helper_system").symlink_to(tmp_path / "system")
+    usage = Usage(tests, PREFIXES, [str(tests / "a/helper_server.py")])
+    assert usage.commands(files[file].encode(), part) == commands

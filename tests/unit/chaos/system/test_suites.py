@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import shutil
+import subprocess
 
 import pytest
 
 from chaos.backends.protocols import Completed, NoResponse, NotSent
 from chaos.search.results import SearchOptions, SearchState, summarize
 from chaos.system.schema import Suite
-from chaos.system.suites.templates import TEST_DIRECTORY, choose_plan
+from chaos.system.suites.templates import LIST_SCRIPT, TEST_DIRECTORY, choose_plan, intended_prefix, parse_listing
 from chaos.verdict.stalls import now_s
 from tests.support.fakes.system import IDS, KILL, Cluster, claim_of
 
@@ -30,7 +32,7 @@ class SuiteCluster(Cluster):
         self.starts = []
 
     async def run(self, allocation, command, **_):
-        listing = "".join(f"{self.state} {name}\n" for name in self.commands if allocation == IDS[0])
+        listing = "".join(f"{self.state} {name}\nprogram {name}\n" for name in self.commands if allocation == IDS[0])
         return Completed(0, listing.encode(), b"")
 
     @contextlib.asynccontextmanager
@@ -108,7 +110,7 @@ def test_error_exit_fails_with_the_output(run_suite, name):
         ({PARALLEL: ENDLESS, EVENTUALLY: {}}, KILL, EVENTUALLY),
         ({PARALLEL: {}, FINALLY: {"code": 1}, EVENTUALLY: {}}, KILL_CLIENT, EVENTUALLY),
         ({PARALLEL: {}, FINALLY: {}, EVENTUALLY: {}}, "all_checks = true", EVENTUALLY),
-        ({PARALLEL: {"code": 1}, "b/anytime_x": {}}, 'template = "b"', "b/anytime_x"),
+        ({PARALLEL: {"code": 1}, "a/final_x": {}, "b/anytime_x": {}}, 'template = "b"', "b/anytime_x"),
     ],
 )
 def test_run_ends_with_a_suitable_check(run_suite, commands, rest, last):
@@ -122,6 +124,9 @@ def test_run_ends_with_a_suitable_check(run_suite, commands, rest, last):
     [
         ({FINALLY: {}}, KILL, "no running member has"),
         ({PARALLEL: {}}, 'template = "b"', "no test template b"),
+        ({PARALLEL: {}, "a/final_x": {}}, KILL, "a/final_x is not a test command; did you mean finally_?"),
+        ({PARALLEL: {}, "b/paralel_driver_x": {}}, KILL, "did you mean parallel_driver_?"),
+        ({"a/paralel_driver_x": {}}, KILL, "did you mean parallel_driver_?"),
         ({PARALLEL: None, FINALLY: {}}, "", "no driver ran"),
         ({SINGLETON: {"for_s": 0}}, KILL, "no driver ran during a fault"),
         ({SINGLETON: {}}, KILL_CLIENT, "every driver was killed"),
@@ -148,6 +153,34 @@ def test_nothing_runs_before_the_setup_is_complete(run):
 
 def test_script_that_is_not_executable_is_reported(run_suite):
     assert "chmod +x" in run_suite(SuiteCluster({PARALLEL: {}}, "broken")).reasons[0]
+
+
+def test_mistyped_command_does_not_hide_a_failure(run_suite):
+    assert run_suite(SuiteCluster({PARALLEL: {"code": 1}, "a/final_x": {}})).verdict == "fail"
+
+
+def test_program_with_an_unrelated_name_gets_a_warning(run_suite):
+    result = run_suite(SuiteCluster({PARALLEL: {}, "a/check.sh": {}}))
+    [warning] = claim_of(result, "suite").warnings
+    assert result.verdict == "pass"
+    assert warning.endswith("helper_: a/check.sh")
+
+
+def test_only_a_similar_name_is_a_mistyped_prefix():
+    mistyped = ("frist_x", "Finally-check.sh", "finally", "eventual_x", "single_driver_x", "serial_drivers_x")
+    unrelated = ("finalize.sh", "serializer.py", "serial", "find_all.py", "parallel_utils.py", "event_log.py")
+    assert [name for name in (*mistyped, *unrelated) if intended_prefix(f"a/{name}")] == list(mistyped)
+
+
+def test_listing_tells_programs_from_helpers_and_data(tmp_path):
+    scripts = ("a/first_x", "a/final_x", "a/helper_x", "helper_y/final_x", "finally_outside")
+    for name in (*scripts, "a/final_state.json", "a/finally_x", "a/anytime_x.rs"):
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_text("#!/bin/sh" if name in (*scripts, FINALLY) else "{}")
+        (tmp_path / name).chmod(0o644 if name in (FINALLY, "a/anytime_x.rs") else 0o755)
+    shutil.copy("/bin/true", tmp_path / "a/binary")
+    listing = subprocess.check_output(["sh", "-c", LIST_SCRIPT.replace(TEST_DIRECTORY, str(tmp_path))])
+    assert parse_listing(listing) == ({FIRST: True, FINALLY: False}, {"a/final_x", "a/binary", "finally_outside"})
 
 
 def test_consecutive_seeds_cover_every_command_and_then_every_pair():
