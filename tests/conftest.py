@@ -122,6 +122,15 @@ def _protect_host_firewall(tmp_path_factory: pytest.TempPathFactory) -> None:
     os.environ["PATH"] = f"{directory}:{os.environ['PATH']}"
 
 
+@pytest.fixture(autouse=True, scope="session")
+def _protect_host_cache(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """Keep the tests' images out of the cache that this machine's development clusters share."""
+    directory = tmp_path_factory.mktemp("cache")
+    os.environ["XDG_CACHE_HOME"] = str(directory)
+    yield
+    shutil.rmtree(directory, ignore_errors=True)
+
+
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--rewrite", action="store_true", help="update the expected output of the Raft transcripts")
 

@@ -31,10 +31,15 @@ class RegistryAuth(TypedDict):
 
 
 class LocalRegistry(Struct, frozen=True):
-    """How to reach the registry. It uses plain HTTP, and requires the password for reading and writing."""
+    """How to reach the registry. It uses plain HTTP, and requires the password for reading and writing.
+
+    The last two fields are the cluster's settings of those names. A push keeps its result there for later clusters.
+    """
 
     address: str
     password_file: str
+    shared_dir: str = ""
+    cache_bytes: int = 0
 
     def locate(self, reference: ImageReference) -> ImageReference:
         """Return the name under which the registry stores an image."""

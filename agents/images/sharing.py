@@ -1,74 +1,157 @@
-"""Let the agents of one machine download an image only once.
+"""The image cache that all development and temporary clusters of a machine share, in ``images.shared_dir``.
 
-``images.shared_dir`` has a lock file for each image, which lists the directories of the last download. The next agent
-takes hard links from there, so the shared directory holds no layers and needs no eviction.
+Each entry is one uncompressed tar file, from which every user extracts a copy of its own. Nodes could not share the
+unpacked files anyway, because each has its own UID range. So no run can change an entry, and eviction needs no leases:
+a reader keeps its open file. An entry is written without a name and then linked, so it is complete or absent.
 """
 
 from __future__ import annotations
 
 import asyncio
 import fcntl
+import hashlib
 import os
+import re
+import shutil
 import time
-from collections.abc import Iterable, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Iterator
+from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
+from msgspec import Struct
+
+from agents.images.pull import run_tool
+
 POLL_S: Final = 0.1
+HEARTBEAT_S: Final = 1.0
+SILENCE_S_MAX: Final = 10.0
+"""How long to wait for an agent that has stopped its heartbeat. A fault may have paused it."""
+_TAR: Final = ("tar", "--format=posix", "--numeric-owner", "--xattrs", "--xattrs-include=*")
+_OWN_FILE: Final = re.compile(r"[0-9a-f]{64}\.(tar|lock)")
 
 
-class SharedDownload:
-    """One agent's turn to download an image. Sharing only saves time, so no method raises OSError."""
+class SharedCache(Struct, frozen=True):
+    """Directories by key. A key must determine the content.
 
-    def __init__(self, directory: str, name: str) -> None:
-        self._fd: int | None = None
-        self._is_locked = False
-        if directory:
-            with suppress(OSError):
-                Path(directory).mkdir(0o700, exist_ok=True)
-                self._fd = os.open(Path(directory, name), os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
+    The cache only saves time, so a caller should go on without it after OSError or PullFailed.
 
-    async def wait_for_turn(self, stall_s: float) -> None:
-        """Wait while another agent's download makes progress. A fault may have paused that agent."""
-        touched_ns, deadline_s = 0, time.monotonic() + stall_s
-        with suppress(OSError):
-            while self._fd is not None and time.monotonic() < deadline_s:
-                with suppress(BlockingIOError):
-                    fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                    self._is_locked = True
-                    return
-                previous_ns, touched_ns = touched_ns, os.fstat(self._fd).st_mtime_ns
-                if touched_ns != previous_ns:
-                    deadline_s = time.monotonic() + stall_s
-                await asyncio.sleep(POLL_S)
+    Attributes:
+        directory: Where it is, or "" for no cache. It is used only if it is private to this user.
+        bytes_max: The size beyond which the least recently used entries are deleted.
+    """
 
-    def link(self, blobs: Sequence[str], target: Path) -> None:
-        """Link the blobs that the last download still has into the directory `target`."""
-        if self._fd is None:
+    directory: str = ""
+    bytes_max: int = 0
+
+    async def restore(self, key: str, target: Path) -> bool:
+        """Extract an entry into the directory `target`, or return False if there is none."""
+        with ExitStack() as stack:
+            try:
+                directory = stack.enter_context(self._opened())
+                entry = stack.enter_context(_open(directory, _name(key), os.O_RDONLY))
+            except FileNotFoundError:
+                return False
+            with suppress(OSError):  # the disk may be read-only
+                os.utime(entry)
+            await run_tool(*_TAR, "--extract", f"--file=/proc/self/fd/{entry}", home=target, fds=[entry])
+        return True
+
+    async def store(self, key: str, source: Path, names: tuple[str, ...], size_bytes: int) -> None:
+        """Add these files and directories of `source`, which take about `size_bytes`, unless they do not fit."""
+        if not self.directory or not await asyncio.to_thread(self._make_room, size_bytes):
             return
-        with suppress(OSError):
-            for source in filter(None, os.pread(self._fd, 1 << 14, 0).split(b"\0")):
-                for blob in blobs:
-                    with suppress(OSError):
-                        os.link(Path(os.fsdecode(source), blob), target / blob)
+        with self._opened() as directory, _open(directory, ".", os.O_TMPFILE | os.O_WRONLY) as entry:
+            path = f"/proc/self/fd/{entry}"
+            await run_tool(*_TAR, "--create", f"--file={path}", *names, home=source, fds=[entry])
+            await run_tool("sync", path, fds=[entry])
+            _remove(directory, _name(key))  # the caller could not use it, so it may be damaged
+            with suppress(FileExistsError):
+                os.link(path, _name(key), dst_dir_fd=directory)
+        await asyncio.to_thread(self._make_room, 0)  # others may have added entries meanwhile
 
-    def report_progress(self) -> None:
-        """Keep the other agents waiting."""
-        if self._fd is not None and self._is_locked:
+    @asynccontextmanager
+    async def turn(self, key: str) -> AsyncIterator[None]:
+        """Wait while another agent prepares a missing entry. If none does, make the others wait during the block."""
+        with ExitStack() as stack:
             with suppress(OSError):
-                os.utime(self._fd)
+                directory, name = stack.enter_context(self._opened()), _name(key, ".lock")
+                if not os.access(_name(key), os.F_OK, dir_fd=directory):
+                    lock = stack.enter_context(_open(directory, name, os.O_RDWR | os.O_CREAT))
+                    if _try_lock(lock):
+                        stack.callback(_remove, directory, name)
+                        stack.callback(asyncio.create_task(_send_heartbeats(lock)).cancel)
+                    else:
+                        await _wait_for_holder(lock)
+            yield
 
-    def finish(self, directories: Iterable[Path]) -> None:
-        """End the turn, and name the directories in which the blobs are now and will be later."""
-        if self._fd is not None and self._is_locked:
-            with suppress(OSError):
-                length = os.pwrite(self._fd, b"\0".join(map(os.fsencode, directories)), 0)
-                os.ftruncate(self._fd, length)
-        self.close()
+    def _make_room(self, size_bytes: int) -> bool:
+        """Delete the oldest entries until one of this size fits. Return False, and delete none, if it never would."""
+        with self._opened() as directory:
+            entries = []
+            for name in filter(_OWN_FILE.fullmatch, os.listdir(directory)):
+                with suppress(FileNotFoundError):
+                    status = os.stat(name, dir_fd=directory)
+                    entries.append((status.st_mtime_ns, name, status.st_size))
+            used_bytes = sum(size for _, _, size in entries)
+            # The runs probably need the same disk, so they keep half of the space.
+            limit_bytes = min(self.bytes_max, (used_bytes + shutil.disk_usage(directory).free) // 2)
+            if size_bytes > limit_bytes:
+                return False
+            for _, name, size in sorted(entries):
+                if used_bytes + size_bytes > limit_bytes:
+                    _remove(directory, name)
+                    used_bytes -= size
+            return True
 
-    def close(self) -> None:
-        """End the turn, unless it has ended."""
-        if self._fd is not None:
-            os.close(self._fd)
-            self._fd = None
+    @contextmanager
+    def _opened(self) -> Iterator[int]:
+        """Yield the directory's descriptor, which stays safe even if another user controls the parent directory."""
+        os.makedirs(self.directory, 0o700, exist_ok=True)  # FileNotFoundError for ""
+        with _open(None, self.directory, os.O_RDONLY | os.O_DIRECTORY) as directory:
+            status = os.fstat(directory)
+            if status.st_uid != os.geteuid() or status.st_mode & 0o077:
+                raise PermissionError("another user has access to its directory")
+            yield directory
+
+
+def _name(key: str, suffix: str = ".tar") -> str:
+    return hashlib.sha256(key.encode()).hexdigest() + suffix
+
+
+@contextmanager
+def _open(directory: int | None, name: str, flags: int) -> Iterator[int]:
+    descriptor = os.open(name, flags | os.O_NOFOLLOW, 0o600, dir_fd=directory)
+    try:
+        yield descriptor
+    finally:
+        os.close(descriptor)
+
+
+def _remove(directory: int, name: str) -> None:
+    with suppress(OSError):
+        os.unlink(name, dir_fd=directory)
+
+
+def _try_lock(lock: int) -> bool:
+    with suppress(BlockingIOError):
+        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        return True
+    return False
+
+
+async def _send_heartbeats(lock: int) -> None:
+    with suppress(OSError):
+        while True:
+            os.utime(lock)
+            await asyncio.sleep(HEARTBEAT_S)
+
+
+async def _wait_for_holder(lock: int) -> None:
+    touched_ns, deadline_s = 0, time.monotonic() + SILENCE_S_MAX
+    while not _try_lock(lock) and time.monotonic() < deadline_s:
+        await asyncio.sleep(POLL_S)
+        previous_ns, touched_ns = touched_ns, os.fstat(lock).st_mtime_ns
+        if touched_ns != previous_ns:
+            deadline_s = time.monotonic() + SILENCE_S_MAX
+    fcntl.flock(lock, fcntl.LOCK_UN)  # if the holder could not store the entry, the others must not go one by one

@@ -27,7 +27,7 @@ import sys
 import tempfile
 import time
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, closing, suppress
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from weakref import WeakValueDictionary
@@ -37,6 +37,7 @@ import structlog
 from msgspec import Struct
 from msgspec.structs import replace
 
+from agents.images import owners
 from agents.images.local_registry import LocalRegistry, RegistryAuth
 from agents.images.pull import (
     BLOBS,
@@ -51,12 +52,13 @@ from agents.images.pull import (
     credentials_for,
     run_tool,
 )
-from agents.images.sharing import SharedDownload
+from agents.images.sharing import SharedCache
 from agents.node.disk_space import HEADROOM_PERCENT, is_full
 from agents.node.fingerprint import ARCHITECTURE
 from agents.node.metrics import Operations
 from agents.sandboxer.drivers.microvm import disk as microvm_disk
 from agents.sandboxer.protocol import directory_name
+from agents.sandboxer.spec import USER_ID_MAX
 from agents.slots import SharedSlots
 from cluster.config.settings import ImagesSection
 from cluster.runtime.files import replace_file
@@ -83,6 +85,8 @@ IDLE_S_MIN = 120.0
 NAMES_MAX = 64
 """Names per image. The oldest is dropped first."""
 METADATA = "image.json"
+SHARED_FORMAT = 1
+"""Raise it when `Image` or the result of unpacking changes. The shared cache outlives a version of Skerry."""
 _PINNED = re.compile(r"(:[\w.-]+)@sha256:\w+$")
 
 
@@ -161,6 +165,7 @@ class ImageStore:
         self._downloads: dict[Key, dict[ImageReference, _Downloads]] = {}
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._slots = SharedSlots(CONCURRENT_PULLS_MAX)
+        self._shared = SharedCache(settings.shared_dir, settings.cache_bytes)
 
     def get(self, image_id: str) -> Image | None:
         """Return a cached image by its ID."""
@@ -337,10 +342,14 @@ class ImageStore:
 
         async with self._turn_to_build(pull.image_id, pull.allocation, is_cached) as must_build:
             if must_build:
-                image = Image(pull.image_id, repository, requested_architecture=pull.architecture)
-                with closing(SharedDownload(self._settings.shared_dir, _id_of(f"{repository}@{digest}"))) as shared:
-                    await shared.wait_for_turn(self._settings.pull_timeout_s)
-                    await self._build(pull, puller, staging, image, digest, manifest, shared)
+                # The repository has just served the manifest, so this job may read the image.
+                key = f"unpacked {SHARED_FORMAT} {repository} {source_digest} {digest} {pull.architecture}"
+                async with self._shared.turn(key):
+                    image = await self._restore(pull, staging, key)
+                    if image is None:
+                        image = Image(pull.image_id, repository, requested_architecture=pull.architecture)
+                        await self._build(pull, puller, staging, image, digest, manifest)
+                        await self._share(staging, image, key)
                 self._add(staging, image)
                 log.info("image pulled", image=str(reference), digest=digest, size_bytes=image.size_bytes)
         image = self._images[pull.image_id]
@@ -348,26 +357,49 @@ class ImageStore:
             self._name(image, (str(alias), pull.scope))
         return image
 
+    async def _restore(self, pull: _Pull, staging: Path, key: str) -> Image | None:
+        """Copy an image from the shared cache into `staging`, or return None."""
+        if not self._shared.directory:
+            return None
+        pull.status = "unpacking"
+        copy = Path(tempfile.mkdtemp(dir=self._tmp))
+        self._staging.add(copy)
+        try:
+            if not await self._shared.restore(key, copy):
+                return None
+            image = msgspec.json.decode((copy / METADATA).read_bytes(), type=Image)
+            self._check_size(image.size_bytes)
+            ranges = map(str, (image.uid_base, pull.uid_base, USER_ID_MAX + 1))
+            await run_tool(sys.executable, "-I", "-S", owners.__file__, ROOTFS, *ranges, home=copy)
+            await run_tool("sync", "--file-system", copy)
+            (copy / ROOTFS).rename(staging / ROOTFS)
+        except (OSError, PullFailed, msgspec.DecodeError) as error:  # an ordinary pull may work, or will say why not
+            log.warning("cannot copy the image from the shared cache", image=str(pull.reference), why=str(error))
+            return None
+        finally:
+            self._staging.discard(copy)
+        log.info("image copied from the shared cache", image=str(pull.reference))
+        return replace(image, id=pull.image_id, uid_base=pull.uid_base)
+
+    async def _share(self, staging: Path, image: Image, key: str) -> None:
+        _save(staging, image)
+        try:
+            # tar can take a truncated file for a complete one. That then lacks the metadata, which comes last.
+            await self._shared.store(key, staging, (ROOTFS, METADATA), image.size_bytes)
+        except (OSError, PullFailed) as error:
+            log.warning("cannot add the image to the shared cache", image=image.repository, why=str(error))
+
     async def _build(
-        self,
-        pull: _Pull,
-        puller: Puller,
-        staging: Path,
-        image: Image,
-        digest: str,
-        manifest: Manifest,
-        shared: SharedDownload,
+        self, pull: _Pull, puller: Puller, staging: Path, image: Image, digest: str, manifest: Manifest
     ) -> None:
         """Download and unpack into `staging`, while watching its size, and fill in `image`."""
         total_bytes = sum(layer.size for layer in manifest.layers)
         self._check_size(total_bytes)
         self._link_blobs(staging, image.repository, manifest)
-        shared.link([layer.file_name for layer in manifest.layers], staging / BLOBS)
         image.uid_base, pull.status = pull.uid_base, "0%"
 
         async def work() -> None:
             image.config, image.architecture = await puller.download(digest)
-            shared.finish([staging / BLOBS, self._cache / image.id / BLOBS])
             image.healthcheck = await puller.healthcheck(digest, manifest)
             pull.status = "unpacking"
             try:
@@ -396,7 +428,6 @@ class ImageStore:
                 pull.status = f"{min(99, 100 * image.size_bytes // max(1, total_bytes))}%"
                 if image.size_bytes != previous_bytes:
                     advanced_s = time.monotonic()
-                    shared.report_progress()
                 elif measured_s - advanced_s > timeout_s:
                     why = f"the download stalled at {pull.status}: no data for {timeout_s} s (images.pull_timeout_s)"
                     raise SourceUnavailable(why)

@@ -269,7 +269,7 @@ class ImagesSection(_Section, frozen=True):
     ] = ""
     local_registry_password_file: Annotated[str, Meta(description="file with that registry's password")] = ""
     shared_dir: Annotated[
-        str, Meta(description="private directory for sharing downloads between agents; `skerry dev` sets it")
+        str, Meta(description="private image cache for all agents of a machine; `skerry dev` sets it")
     ] = ""
     layout_dirs: Annotated[
         tuple[str, ...], Meta(description="directories in which jobs may read oci:/PATH images", max_length=64)

@@ -11,7 +11,6 @@ DIR/secrets-key            the key that encrypts secrets; only replicas read it
 DIR/n1.toml … a1.toml, proxy.json
 DIR/prometheus.yml         a Prometheus configuration that scrapes this cluster
 DIR/n1/ … DIR/a1/          data directory of each process
-DIR/downloads/             locks through which the agents share image downloads
 DIR/registry/              pushed images; DIR/registry-password protects them
 DIR/trace/*.jsonl          the trace
 DIR/trace-checkpoint       its compacted past, from which the next chaos run reads on

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import hashlib
 import json
 import mmap
 import os
@@ -9,16 +11,20 @@ import re
 import shutil
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import BinaryIO
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
 from agents.images.layouts import layout_problem
 from agents.images.local_registry import LocalRegistry
+from agents.images.pull import PullFailed
+from agents.images.sharing import SharedCache
 from cluster.runtime.scratch import temporary_directory
 from scheduler.model.containers.images import DOCKER_HUB, ImageReference, digest_alias, parse_image
 from skerry.client.discovery import read_cluster_info
@@ -83,10 +89,14 @@ def push(registry: LocalRegistry, source: str, name: str | None = None) -> list[
             name = _fetch(source, name, work)
             images = _list_images(work / _SOURCE, source, name)
             references = [_parse_name(image_name) for _, image_name in images]
-            return [
-                Pushed(_short_name(reference), _copy(location, registry, reference, work))
-                for (location, _), reference in zip(images, references, strict=True)
-            ]
+            # A layout's layers are already compressed, so the cache would save nothing.
+            content = _hash_of(work / _SOURCE) if registry.shared_dir and (work / _SOURCE).is_file() else ""
+            pushed = []
+            for (location, _), reference in zip(images, references, strict=True):
+                copy = partial(_copy_unchanged, content, location, registry, reference, work)
+                digest = _push_cached(content and f"{content} {location}", registry, reference, copy)
+                pushed.append(Pushed(_short_name(reference), digest))
+            return pushed
     except OSError as error:
         raise PushFailed(f"cannot push {source}: {error}") from None
 
@@ -104,9 +114,13 @@ def push_if_local(registry: LocalRegistry, image: str, architecture: str = "") -
             if not (id := _inspect(reference, "Id", work).removeprefix("sha256:")):
                 return None
             by_id = ImageReference(DOCKER_HUB, _BY_ID, id + architecture)
+
+            def save_and_push() -> str:
+                _save(f"sha256:{id}", work, architecture)  # a parallel build may have moved the tag
+                return push(replace(registry, shared_dir=""), str(work / _SOURCE), str(by_id))[0].digest
+
             if not registry.has(by_id):
-                _save(reference, work, architecture)
-                push(registry, str(work / _SOURCE), str(by_id))
+                _push_cached(str(by_id), registry, by_id, save_and_push)
             digest = _copy(f"docker://{registry.locate(by_id)}", registry, target, work)
     except OSError as error:
         raise PushFailed(f"cannot push {image}: {error}") from None
@@ -137,11 +151,11 @@ def docker_architecture(reference: ImageReference) -> str:
     return _inspect(reference, "Architecture", Path.cwd())
 
 
-def _save(reference: ImageReference, work: Path, architecture: str = "") -> None:
+def _save(image: str, work: Path, architecture: str = "") -> None:
     """Export an image. skopeo can read from the daemon, but older versions speak an API that current daemons refuse."""
 
     def save(*options: str) -> None:
-        command = ["docker", "image", "save", *options, str(reference)]
+        command = ["docker", "image", "save", *options, image]
         with (work / _SOURCE).open("wb") as archive:
             _run(command, work, "`docker image ls` lists the images", archive)
 
@@ -189,7 +203,7 @@ def _fetch(source: str, name: str | None, work: Path) -> str | None:
     else:
         reference = _parse_name(source)
         require("docker")
-        _save(reference, work)
+        _save(str(reference), work)
         return name or source
     return name
 
@@ -226,13 +240,46 @@ def _short_name(reference: ImageReference) -> str:
     return str(reference).removeprefix(f"{DOCKER_HUB}/library/")
 
 
+def _hash_of(file: Path) -> str:
+    with file.open("rb") as content:
+        return hashlib.file_digest(content, "sha256").hexdigest()
+
+
+def _copy_unchanged(content: str, location: str, registry: LocalRegistry, reference: ImageReference, work: Path) -> str:
+    """Like `_copy`, but fail if the source no longer has the hash `content`, under which the result will be cached."""
+    digest = _copy(location, registry, reference, work)
+    if content and _hash_of(work / _SOURCE) != content:
+        raise PushFailed("the archive changed during the push", hint="try again")
+    return digest
+
+
+def _push_cached(key: str, registry: LocalRegistry, reference: ImageReference, push_anew: Callable[[], str]) -> str:
+    """Push an image from the shared cache, or else call `push_anew` and cache the result. Return its digest."""
+    if not key or not registry.shared_dir:
+        return push_anew()
+    cache, key = SharedCache(registry.shared_dir, registry.cache_bytes), f"pushed {key}"
+    with suppress(OSError, PullFailed, PushFailed), _work_directory() as work:
+        if asyncio.run(asyncio.wait_for(cache.restore(key, work), TIMEOUT_S)):
+            return _copy(f"dir:{_SOURCE}", registry, reference, work)
+    digest = push_anew()
+    with suppress(OSError, PullFailed, PushFailed), _work_directory() as work:
+        pinned = registry.locate(replace(reference, tag="", digest=digest))
+        _skopeo_copy(f"docker://{pinned}", f"dir:{_SOURCE}", registry, work)
+        size_bytes = sum(file.stat().st_size for file in (work / _SOURCE).iterdir())
+        asyncio.run(asyncio.wait_for(cache.store(key, work, (_SOURCE,), size_bytes), TIMEOUT_S))
+    return digest
+
+
 def _copy(location: str, registry: LocalRegistry, reference: ImageReference, work: Path) -> str:
     """Copy an image to the registry and return its digest."""
-    target = registry.locate(reference)
+    return _skopeo_copy(location, f"docker://{registry.locate(reference)}", registry, work)
+
+
+def _skopeo_copy(source: str, target: str, registry: LocalRegistry, work: Path) -> str:
     (work / "auth.json").write_text(json.dumps({"auths": registry.auths()}))
     options = ["--quiet", "--authfile=auth.json", "--digestfile=digest"]
     options += ["--src-tls-verify=false", "--dest-tls-verify=false"]
-    command = ["skopeo", "--insecure-policy", "--tmpdir=.", "copy", *options, location, f"docker://{target}"]
+    command = ["skopeo", "--insecure-policy", "--tmpdir=.", "copy", *options, source, target]
     _run(command, work, "the registry's log is logs/registry.log in the cluster's directory, or its container's log")
     return (work / "digest").read_text().strip()
 

@@ -22,6 +22,7 @@ from pathlib import Path
 import bcrypt
 
 from agents.images.local_registry import TIMEOUT_S, USER, LocalRegistry
+from cluster.config.settings import ImagesSection
 from cluster.runtime.files import write_private
 from skerry.dev.layout import HOST
 
@@ -36,6 +37,12 @@ POLL_S = 0.02
 _BCRYPT_ROUNDS = 4
 """The minimum. The password is random, and the registry checks it for every request."""
 _NOT_FOUND = b"HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\nConnection: close\r\n\r\n"
+
+
+def shared_image_cache() -> str:
+    """Return the directory of the image cache that this machine's development clusters share."""
+    # Not under HOME: `sudo` may keep the user's, and only root can use images.
+    return os.path.abspath(os.path.join(os.environ.get("XDG_CACHE_HOME") or "/var/cache", "skerry-images"))
 
 
 def ensure_password(file: Path) -> None:
@@ -62,12 +69,13 @@ def configure(storage: Path, password_file: Path, listen: dict[str, str]) -> lis
 class DevRegistry:
     """The registry of the development cluster in `directory`. It listens in the current network namespace at once."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, images: ImagesSection) -> None:
         self._directory = directory
         self._storage = directory / STORAGE
         self._sockets = [socket.create_server((HOST, 0))]
         self._port = self._sockets[0].getsockname()[1]
-        self.access = LocalRegistry(f"{HOST}:{self._port}", str(directory / "registry-password"))
+        password_file = str(directory / "registry-password")
+        self.access = LocalRegistry(f"{HOST}:{self._port}", password_file, images.shared_dir, images.cache_bytes)
         ensure_password(Path(self.access.password_file))
         self._servers: list[asyncio.Server] = []
         self._relays: set[asyncio.Task[None]] = set()

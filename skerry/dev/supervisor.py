@@ -35,7 +35,7 @@ from skerry.dev.detached import remove_networks, supervisor_log
 from skerry.dev.layout import HOST, ClusterLayout, chaos_endpoints, taken_ports, write_files, write_prometheus_config
 from skerry.dev.machine import Machine
 from skerry.dev.network import NodeNamespaces, reserve_range
-from skerry.dev.registry import DevRegistry
+from skerry.dev.registry import DevRegistry, shared_image_cache
 from skerry.dev.replica_disk import ReplicaDisk
 from skerry.errors import ApiError, DevError, Unreachable
 from skerry.tokens import login_url
@@ -48,7 +48,13 @@ AGENT_GRACE_S = 15.0
 GRACE_S = 5.0
 SERVER_GRACE_S = 15.0
 SERVER_RESTART_S = 1.0
-OWN_SETTINGS = ("log.rotate_bytes", "trace.roll_bytes", "agent.open_firewall")
+OWN_SETTINGS = (
+    "log.rotate_bytes",
+    "trace.roll_bytes",
+    "agent.open_firewall",
+    "images.shared_dir",
+    "images.cache_bytes",
+)
 """The settings that also apply to the supervisor or the chaos proxy, which have no configuration file."""
 ROTATE_INTERVAL_S = 1.0
 GATEWAY_CREDENTIAL = "gateway-token"
@@ -170,8 +176,8 @@ class Supervisor:
         self._registry: DevRegistry | None = None
         self._directory = directory
         self._layout = layout
-        self._settings = settings
-        self._config = load(None, {}, {key: settings.get(key) for key in OWN_SETTINGS}).config
+        self._settings = {"images.shared_dir": shared_image_cache()} | settings
+        self._config = load(None, {}, {key: self._settings.get(key) for key in OWN_SETTINGS}).config
         self._on_progress = on_progress
         self._breaks = breaks or {}
         self._network = PrivateNetwork(layout.addresses) if layout.addresses else None
@@ -226,7 +232,8 @@ class Supervisor:
         lock, reservation = self._take_lock(), None
         try:
             (self._directory / "dev.json").unlink(missing_ok=True)
-            self._registry = DevRegistry(self._directory)  # before this thread leaves the user's network namespace
+            # Before this thread leaves the user's network namespace.
+            self._registry = DevRegistry(self._directory, self._config.images)
             if self._network:
                 await self._network.connect()
                 await self._network.route_through_hub()
@@ -281,7 +288,6 @@ class Supervisor:
                     registry.listen_here()
         await registry.start()
         return {
-            "images.shared_dir": str(self._directory / "downloads"),
             "images.local_registry": registry.access.address,
             "images.local_registry_password_file": registry.access.password_file,
         }

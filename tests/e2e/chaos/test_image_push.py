@@ -5,7 +5,9 @@ from __future__ import annotations
 import contextlib
 import gzip
 import json
+import os
 import shutil
+import subprocess
 import tarfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -52,11 +54,14 @@ def output_of(cluster: IsolatedCluster, name: str, **fields: object) -> list[str
 
 
 def test_pushed_image_runs_and_a_rebuilt_one_replaces_it(cluster: IsolatedCluster, tmp_path: Path) -> None:
-    archive = docker_archive(busybox(tmp_path / "one", Cmd=["echo", "one"]), "myapp:dev")
+    archive = docker_archive(busybox(tmp_path / "one", Cmd=["echo", "one"], Env=[f"UNIQUE={tmp_path}"]), "myapp:dev")
     compressed = tmp_path / "myapp:dev.tar.gz"
     compressed.write_bytes(gzip.compress(archive.read_bytes(), 1))
     assert [image["name"] for image in cluster.json("image", "push", str(compressed))["images"]] == ["myapp:dev"]
+    cache = Path(os.environ["XDG_CACHE_HOME"], "skerry-images")
+    pushed = set(cache.glob("*.tar"))
     assert output_of(cluster, "first") == ["one"]
+    assert pushed < set(cache.glob("*.tar")), "the agent has shared the unpacked image"
     cluster.json("image", "push", str(busybox(tmp_path / "two", Cmd=["echo", "two"])), "--name=myapp:dev")
     assert output_of(cluster, "second", imagePullPolicy="IfNotPresent") == ["two"]
 
@@ -94,6 +99,40 @@ def test_chaos_run_pushes_to_its_temporary_cluster(tmp_path: Path, backend: str)
         ran = cluster.run("chaos", "run", "leader-killed", "--temporary", "--verbose", *options)
     assert "pushed myapp:dev" in ran.stderr
     assert any("image pulled" in log.read_text() for log in (tmp_path / "out/logs").glob("a*.log")), ran.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.docker
+def test_second_temporary_cluster_neither_saves_nor_unpacks_a_built_image(tmp_path: Path) -> None:
+    """Each run checks the image's file, and then overwrites it."""
+    image, cluster = f"skerry-test-cache-{os.getpid()}:1", CliCluster(tmp_path / "unused")
+    command = ["/busybox", "sh", "-c", "/busybox grep $$WANTED /file && echo >/file && exec /busybox sleep 600"]
+    service = {"build": ".", "image": image, "command": command, "stop_grace_period": "0s"}
+    shutil.copy(shutil.which("busybox") or "", tmp_path)
+    (tmp_path / "Dockerfile").write_text("FROM scratch\nCOPY busybox file /\n")
+    (tmp_path / "db.toml").write_text("""
+        name = "db"
+        duration = "1s"
+        cluster = {replicas = 1, agents = 1}
+        system = {files = ["compose.yaml"], ready = "true", timeout = "20s"}
+    """)
+    cluster.environment["XDG_CACHE_HOME"] = str(tmp_path / "cache")
+    entries, ids = [], set()
+    try:
+        for number, content in enumerate(("one", "one", "two")):
+            (tmp_path / "file").write_text(content)
+            services = {"db": service | {"environment": {"WANTED": content}}}
+            (tmp_path / "compose.yaml").write_text(json.dumps({"services": services}))
+            with isolated_network():
+                ran = cluster.run("chaos", "run", f"{tmp_path}/db.toml", "--temporary", f"--out={tmp_path}/{number}")
+            ids.update(subprocess.check_output(["docker", "images", "--quiet", image], text=True).split())
+            assert ran.returncode == 0, ran.stdout + ran.stderr
+            entries.append(list((tmp_path / "cache/skerry-images").iterdir()))
+            was_copied = "copied from the shared cache" in (tmp_path / str(number) / "logs/a1.log").read_text()
+            assert was_copied == (number == 1)
+    finally:
+        subprocess.run(["docker", "rmi", "--force", *ids], capture_output=True, check=False)
+    assert list(map(len, entries)) == [2, 2, 4]
 
 
 @pytest.mark.slow

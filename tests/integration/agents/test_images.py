@@ -10,7 +10,6 @@ import stat
 import subprocess
 import tarfile
 from collections.abc import Iterator
-from contextlib import closing
 from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock
@@ -19,7 +18,6 @@ import pytest
 
 from agents.images import pull, store
 from agents.images.hook import ImageHook
-from agents.images.sharing import SharedDownload
 from agents.prestart.hooks import Launch, NodeFault, PrestartDelayed, PrestartFailed
 from cluster.config.settings import ImagesSection
 from scheduler.jobspec.resolve import resolve_object
@@ -315,13 +313,6 @@ async def test_agents_of_one_machine_download_a_layer_once(registry: Registry, t
     assert (root_of(await start(hooks[2], name)) / "data").read_text() == "shared"
     digest = images.add_blob(layout, "layer", layer[0])["digest"]
     assert registry.log.read_text().count(f'"GET /v2/shared/blobs/{digest}') == 1
-
-
-async def test_paused_agent_does_not_block_the_downloads_of_others(tmp_path: Path) -> None:
-    paused, other = (SharedDownload(str(tmp_path), "image") for _ in range(2))
-    with closing(paused), closing(other):
-        await paused.wait_for_turn(1)
-        await asyncio.wait_for(other.wait_for_turn(0.2), 10)
 
 
 async def test_requested_architecture_is_cached_apart(registry: Registry, tmp_path: Path, monkeypatch) -> None:
