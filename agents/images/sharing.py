@@ -1,19 +1,27 @@
 """The image cache that all development and temporary clusters of a machine share, in ``images.shared_dir``.
 
-Each entry is one uncompressed tar file, from which every user extracts a copy of its own. Nodes could not share the
-unpacked files anyway, because each has its own UID range. So no run can change an entry, and eviction needs no leases:
-a reader keeps its open file. An entry is written without a name and then linked, so it is complete or absent.
+::
+
+    KEY.tar                 an entry. It is written without a name and then linked, so it is complete or absent
+    KEY.lock                an agent is preparing the entry
+    KEY.BYTES.RANDOM.spare  an extracted copy that a stopped cluster has left. It saves extracting, and deleting
+    KEY.BYTES.RANDOM.old    a spare that is being deleted
+
+Nodes cannot share files, because each has its own UID range. So each renames a spare into its own directory, or
+extracts the entry there. Eviction therefore needs no leases.
 """
 
 from __future__ import annotations
 
 import asyncio
 import fcntl
+import fnmatch
 import hashlib
 import os
 import re
 import shutil
 import time
+import uuid
 from collections.abc import AsyncIterator, Iterator
 from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from pathlib import Path
@@ -22,13 +30,16 @@ from typing import Final
 from msgspec import Struct
 
 from agents.images.pull import run_tool
+from cluster.runtime.trees import remove_tree
 
 POLL_S: Final = 0.1
 HEARTBEAT_S: Final = 1.0
 SILENCE_S_MAX: Final = 10.0
 """How long to wait for an agent that has stopped its heartbeat. A fault may have paused it."""
+SPARE_AGE_S: Final = 86_400
+"""A spare counts as this much older, so that it displaces no entry that is in use. An entry saves far more time."""
 _TAR: Final = ("tar", "--format=posix", "--numeric-owner", "--xattrs", "--xattrs-include=*")
-_OWN_FILE: Final = re.compile(r"[0-9a-f]{64}\.(tar|lock)")
+_OWN_FILE: Final = re.compile(r"[0-9a-f]{64}\.(tar|lock|(?P<bytes>\d+)\.\w+\.(spare|old))")
 
 
 class SharedCache(Struct, frozen=True):
@@ -45,7 +56,7 @@ class SharedCache(Struct, frozen=True):
     bytes_max: int = 0
 
     async def restore(self, key: str, target: Path) -> bool:
-        """Extract an entry into the directory `target`, or return False if there is none."""
+        """Fill the empty directory `target` from an entry, or return False if there is none."""
         with ExitStack() as stack:
             try:
                 directory = stack.enter_context(self._opened())
@@ -54,6 +65,10 @@ class SharedCache(Struct, frozen=True):
                 return False
             with suppress(OSError):  # the disk may be read-only
                 os.utime(entry)
+            for spare in fnmatch.filter(os.listdir(directory), _name(key, ".*.spare")):
+                with suppress(OSError):  # another agent was faster, or the target is on another file system
+                    os.rename(spare, target, src_dir_fd=directory)
+                    return True
             await run_tool(*_TAR, "--extract", f"--file=/proc/self/fd/{entry}", home=target, fds=[entry])
         return True
 
@@ -69,6 +84,14 @@ class SharedCache(Struct, frozen=True):
             with suppress(FileExistsError):
                 os.link(path, _name(key), dst_dir_fd=directory)
         await asyncio.to_thread(self._make_room, 0)  # others may have added entries meanwhile
+
+    def keep_spare(self, key: str, copy: Path, size_bytes: int) -> None:
+        """Move an entry's copy, which nothing uses any more, into the cache. This blocks."""
+        with self._opened() as directory:
+            used_s = time.time() - SPARE_AGE_S
+            os.utime(copy, (used_s, used_s))
+            os.rename(copy, _name(key, f".{size_bytes}.{uuid.uuid4().hex}.spare"), dst_dir_fd=directory)
+        self._make_room(0)
 
     @asynccontextmanager
     async def turn(self, key: str) -> AsyncIterator[None]:
@@ -89,10 +112,12 @@ class SharedCache(Struct, frozen=True):
         """Delete the oldest entries until one of this size fits. Return False, and delete none, if it never would."""
         with self._opened() as directory:
             entries = []
-            for name in filter(_OWN_FILE.fullmatch, os.listdir(directory)):
+            for match in filter(None, map(_OWN_FILE.fullmatch, os.listdir(directory))):
+                if match[0].endswith(".old"):  # its deletion may have been killed
+                    _remove(directory, match[0])
                 with suppress(FileNotFoundError):
-                    status = os.stat(name, dir_fd=directory)
-                    entries.append((status.st_mtime_ns, name, status.st_size))
+                    status = os.stat(match[0], dir_fd=directory)
+                    entries.append((status.st_mtime_ns, match[0], int(match["bytes"] or status.st_size)))
             used_bytes = sum(size for _, _, size in entries)
             # The runs probably need the same disk, so they keep half of the space.
             limit_bytes = min(self.bytes_max, (used_bytes + shutil.disk_usage(directory).free) // 2)
@@ -130,7 +155,9 @@ def _open(directory: int | None, name: str, flags: int) -> Iterator[int]:
 
 def _remove(directory: int, name: str) -> None:
     with suppress(OSError):
-        os.unlink(name, dir_fd=directory)
+        doomed = name.replace(".spare", ".old")  # so that no agent takes it meanwhile
+        os.rename(name, doomed, src_dir_fd=directory, dst_dir_fd=directory)
+        remove_tree(f"/proc/self/fd/{directory}/{doomed}")
 
 
 def _try_lock(lock: int) -> bool:

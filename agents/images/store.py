@@ -105,6 +105,9 @@ class Image(Struct):
     architecture: str = ARCHITECTURE
     requested_architecture: str = ""
     """The job's choice, if it made one. A name leads to another image for each choice."""
+    shared_key: str = ""
+    fingerprint: int = 0
+    """For the shared cache, whose copies are checked against it. See `owners.shift`."""
 
     @property
     def is_foreign(self) -> bool:
@@ -369,8 +372,8 @@ class ImageStore:
                 return None
             image = msgspec.json.decode((copy / METADATA).read_bytes(), type=Image)
             self._check_size(image.size_bytes)
-            ranges = map(str, (image.uid_base, pull.uid_base, USER_ID_MAX + 1))
-            await run_tool(sys.executable, "-I", "-S", owners.__file__, ROOTFS, *ranges, home=copy)
+            if await _shift_owners(copy, image.uid_base, pull.uid_base) != image.fingerprint:
+                raise PullFailed("its files have changed")
             await run_tool("sync", "--file-system", copy)
             (copy / ROOTFS).rename(staging / ROOTFS)
         except (OSError, PullFailed, msgspec.DecodeError) as error:  # an ordinary pull may work, or will say why not
@@ -379,12 +382,14 @@ class ImageStore:
         finally:
             self._staging.discard(copy)
         log.info("image copied from the shared cache", image=str(pull.reference))
-        return replace(image, id=pull.image_id, uid_base=pull.uid_base)
+        return replace(image, id=pull.image_id, uid_base=pull.uid_base, names=[])
 
     async def _share(self, staging: Path, image: Image, key: str) -> None:
-        _save(staging, image)
+        if not self._shared.directory:
+            return
         try:
-            # tar can take a truncated file for a complete one. That then lacks the metadata, which comes last.
+            image.shared_key, image.fingerprint = key, await _shift_owners(staging, image.uid_base, image.uid_base)
+            _save(staging, image)
             await self._shared.store(key, staging, (ROOTFS, METADATA), image.size_bytes)
         except (OSError, PullFailed) as error:
             log.warning("cannot add the image to the shared cache", image=image.repository, why=str(error))
@@ -510,6 +515,21 @@ class ImageStore:
     def _is_short(self) -> bool:
         disk = shutil.disk_usage(self._cache)
         return disk.free * 100 < disk.total * HEADROOM_PERCENT
+
+
+def share_images(directory: Path, settings: ImagesSection) -> None:
+    """Move the images of a node's store to the shared cache. The node and its workloads must have stopped for good."""
+    shared = SharedCache(settings.shared_dir, settings.cache_bytes)
+    for path in directory.glob("cache/*"):
+        image = _load(path)
+        if image.shared_key:
+            with suppress(OSError):
+                shared.keep_spare(image.shared_key, path, image.size_bytes)
+
+
+async def _shift_owners(directory: Path, old_base: int, new_base: int) -> int:
+    ranges = map(str, (old_base, new_base, USER_ID_MAX + 1))
+    return int(await run_tool(sys.executable, "-I", "-S", owners.__file__, ROOTFS, *ranges, home=directory))
 
 
 def _id_of(text: str) -> str:

@@ -19,6 +19,8 @@ from pathlib import Path
 from typing import Final
 
 from agents.cleanup import has_sandboxer
+from agents.images.store import share_images
+from cluster.config.loader import load
 from cluster.errors import SkerryError
 from cluster.runtime.scratch import temporary_directory
 from cluster.runtime.trees import removal_command, remove_tree
@@ -82,6 +84,9 @@ def private_directory(prefix: str) -> Iterator[Path]:
 def _remove_if_stopped(home: Path) -> None:
     """Keep the files of a sandboxer that has not shut down: without them, nothing can stop its workloads."""
     if not lock_is_held(home) and not any(map(has_sandboxer, home.glob("*/"))):
+        for images in home.glob("*/images"):
+            with contextlib.suppress(SkerryError):
+                share_images(images, load(home / f"{images.parent.name}.toml").config.images)
         remove_tree(home.parent, ignore_errors=True)
 
 

@@ -127,12 +127,13 @@ def test_second_temporary_cluster_neither_saves_nor_unpacks_a_built_image(tmp_pa
                 ran = cluster.run("chaos", "run", f"{tmp_path}/db.toml", "--temporary", f"--out={tmp_path}/{number}")
             ids.update(subprocess.check_output(["docker", "images", "--quiet", image], text=True).split())
             assert ran.returncode == 0, ran.stdout + ran.stderr
-            entries.append(list((tmp_path / "cache/skerry-images").iterdir()))
+            entries.append(sorted(path.suffix for path in (tmp_path / "cache/skerry-images").iterdir()))
             was_copied = "copied from the shared cache" in (tmp_path / str(number) / "logs/a1.log").read_text()
             assert was_copied == (number == 1)
     finally:
         subprocess.run(["docker", "rmi", "--force", *ids], capture_output=True, check=False)
-    assert list(map(len, entries)) == [2, 2, 4]
+    assert entries[0] == entries[1] == [".spare", ".tar", ".tar"]
+    assert entries[2] == sorted(entries[0] * 2)
 
 
 @pytest.mark.slow

@@ -20,7 +20,7 @@ from agents.images import sharing
 from agents.images.local_registry import LocalRegistry
 from agents.images.pull import Puller, PullFailed, credentials
 from agents.images.sharing import SharedCache
-from agents.images.store import ImageStore
+from agents.images.store import ImageStore, share_images
 from cluster.config.settings import ImagesSection
 from scheduler.model.containers.images import parse_image
 from skerry.dev import push as pushing
@@ -91,6 +91,33 @@ async def test_copy_equals_an_unpacked_image_and_is_the_nodes_own(registry, unpa
     assert copy.with_name("image.json").read_text().count('"redis"') == 1
     assert copy.parent.name == original.parent.name
     assert (tmp_path / "layout").stat().st_uid == 0
+
+
+@pytest.mark.parametrize("change", ["", "write", "delete", "chmod"])
+async def test_copy_of_a_stopped_node_is_taken_over_unless_it_has_changed(registry, tmp_path, change):
+    name = registry.push(busybox(tmp_path / "layout", {"/file": Entry("x", 0o4755, owner=999)}), "spare:1")
+    file = await pull(tmp_path / "a1", name) / "file"
+    expected = describe(await pull(tmp_path / "a2", name, OTHER_BASE))
+    os.link(file.with_name("bin") / "busybox", tmp_path / "witness")
+    {"": str, "write": lambda: file.write_text("y"), "delete": file.unlink, "chmod": lambda: file.chmod(0)}[change]()
+    share_images(tmp_path / "a1", ImagesSection(shared_dir=str(tmp_path / "shared")))
+    root = await pull(tmp_path / "a3", name, OTHER_BASE)
+    assert (root / "bin/busybox").samefile(tmp_path / "witness") == (not change)
+    (tmp_path / "witness").unlink()
+    assert describe(root) == expected
+    assert [path.suffix for path in (tmp_path / "shared").iterdir()] == [".tar"]
+
+
+async def test_spares_count_toward_the_limit_but_leave_their_entry(tmp_path):
+    cache = SharedCache(str(tmp_path / "shared"), 250_000)
+    (tmp_path / "empty").mkdir()
+    await cache.store("key", tmp_path, ("empty",), 0)
+    (tmp_path / "shared" / f"{'0' * 64}.1.x.old/half-deleted").mkdir(parents=True)
+    for name in "abc":
+        (tmp_path / name / name).mkdir(parents=True)
+        cache.keep_spare("key", tmp_path / name, 100_000)
+    assert sorted(path.name for path in tmp_path.glob("shared/*/*")) == ["b", "c"]
+    assert await cache.restore("key", tmp_path / "empty")
 
 
 async def test_agents_that_start_together_unpack_once_and_a_moved_tag_is_not_stale(registry, unpacked, tmp_path):
