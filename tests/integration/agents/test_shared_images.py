@@ -10,6 +10,7 @@ import struct
 import subprocess
 import sys
 import tarfile
+import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -106,6 +107,15 @@ async def test_copy_of_a_stopped_node_is_taken_over_unless_it_has_changed(regist
     (tmp_path / "witness").unlink()
     assert describe(root) == expected
     assert [path.suffix for path in (tmp_path / "shared").iterdir()] == [".tar"]
+
+
+async def test_cache_on_another_file_system_is_extracted(registry, unpacked, tmp_path):
+    name = registry.push(busybox(tmp_path / "layout"), "elsewhere:1")
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as shared:
+        for node in (tmp_path / "a1", tmp_path / "a2"):
+            await pull(node, name, shared_dir=shared)
+            share_images(node, ImagesSection(shared_dir=shared))
+    assert len(unpacked) == 1
 
 
 async def test_spares_count_toward_the_limit_but_leave_their_entry(tmp_path):
