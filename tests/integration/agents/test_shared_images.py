@@ -62,6 +62,10 @@ async def pull(node: Path, name: str, base: int = BASE, auths: Any = None, **set
     return store.rootfs(await store.acquire(("default/web.0", 1), parse_image(name), **arguments))
 
 
+def slow(*cases: str) -> list[object]:
+    return [pytest.param(case, marks=pytest.mark.slow) for case in cases]
+
+
 def describe(root: Path) -> dict[Path, object]:
     def facts(path: Path) -> object:
         status = path.lstat()
@@ -94,7 +98,7 @@ async def test_copy_equals_an_unpacked_image_and_is_the_nodes_own(registry, unpa
     assert (tmp_path / "layout").stat().st_uid == 0
 
 
-@pytest.mark.parametrize("change", ["", "write", "delete", "chmod"])
+@pytest.mark.parametrize("change", ["", "write", *slow("delete", "chmod")])
 async def test_copy_of_a_stopped_node_is_taken_over_unless_it_has_changed(registry, tmp_path, change):
     name = registry.push(busybox(tmp_path / "layout", {"/file": Entry("x", 0o4755, owner=999)}), "spare:1")
     file = await pull(tmp_path / "a1", name) / "file"
@@ -154,7 +158,7 @@ async def test_digest_does_not_unlock_a_private_image(registry, tmp_path):
         await pull(tmp_path / "a3", f"oci:{layout}")
 
 
-@pytest.mark.parametrize("trouble", ["damaged", "not a directory", "too small", "another user's", "readable"])
+@pytest.mark.parametrize("trouble", ["another user's", *slow("damaged", "not a directory", "too small", "readable")])
 async def test_unusable_cache_only_costs_time(registry, unpacked, tmp_path, trouble):
     name, shared = registry.push(busybox(tmp_path / "layout"), "troubled:1"), tmp_path / "shared"
     settings = {"not a directory": {"shared_dir": "/dev/null/x"}, "too small": {"cache_bytes": 1000}}.get(trouble, {})
