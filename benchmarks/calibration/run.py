@@ -8,6 +8,7 @@ import json
 import os
 import queue
 import shutil
+import statistics
 import subprocess
 import sys
 import threading
@@ -21,6 +22,7 @@ import msgspec
 
 from benchmarks.calibration.program.witness import MARKER
 from benchmarks.calibration.variants import Variant, write_scenario
+from chaos.verdict.claims import NO_CRASH
 from testbed.clusters.dev_cluster import CliCluster
 from testbed.clusters.isolated_cluster import IsolatedCluster, isolated_cluster
 
@@ -43,7 +45,13 @@ class Score(enum.StrEnum):
 
 
 class Outcome(msgspec.Struct, frozen=True):
-    """One run of a variant. `damage` has the store's ``BUG:`` lines. `verdict` is None if the run wrote no result."""
+    """One run of a variant.
+
+    Attributes:
+        verdict: None if the run wrote no result.
+        damage: The store's ``BUG:`` lines.
+        after_crash_s: The time from the first crash that violated `no-crash` until the command had exited.
+    """
 
     name: str
     expected: str
@@ -52,6 +60,7 @@ class Outcome(msgspec.Struct, frozen=True):
     failed: list[str]
     damage: list[str]
     elapsed_s: float
+    after_crash_s: float | None = None
 
     @property
     def score(self) -> Score:
@@ -73,6 +82,8 @@ class Outcome(msgspec.Struct, frozen=True):
 
     def __str__(self) -> str:
         details = self.failed if self.score == Score.RIGHT else [*self.failed, *self.reasons, *self.damage[:1]]
+        if self.after_crash_s is not None:
+            details = [*details, f"verdict {self.after_crash_s:.1f} s after the crash"]
         summary = f"{self.name:<27} {self.verdict or '-':<8} {self.score:<15} {self.elapsed_s:3.0f} s"
         return f"{summary}  {'; '.join(map(str, details))}".rstrip()
 
@@ -95,11 +106,13 @@ def run_variant(variant: Variant, cluster: CliCluster, directory: Path) -> Outco
             subprocess.run(command, stdout=console, stderr=console, env=cluster.environment, timeout=RUN_TIMEOUT_S)  # noqa: S603
         except subprocess.TimeoutExpired:
             print(f"the run did not end within {RUN_TIMEOUT_S} s", file=console)
+    ended_unix_s = time.time()
     try:
         result = json.loads((run_directory / "result.json").read_bytes())
     except FileNotFoundError:
         result = {"verdict": None, "reasons": console_path.read_text().splitlines()[-3:]}
     lines = [line for log in sorted(run_directory.glob("output/*.log")) for line in log.read_text().splitlines()]
+    failures = {claim["name"]: claim for claim in result.get("claims", []) if claim["name"] in result["failed"]}
     return Outcome(
         name=variant.name,
         expected=variant.expected,
@@ -108,6 +121,7 @@ def run_variant(variant: Variant, cluster: CliCluster, directory: Path) -> Outco
         failed=result.get("failed", []),
         damage=[line[line.index(MARKER) :] for line in lines if MARKER in line],
         elapsed_s=round(time.monotonic() - started_s, 1),
+        after_crash_s=round(ended_unix_s - failures[NO_CRASH]["at_s"], 1) if NO_CRASH in failures else None,
     )
 
 
@@ -167,4 +181,7 @@ def markdown_table(outcomes: Sequence[Outcome]) -> str:
         bugs = sum(outcome.expected == "fail" for outcome in scored)
         names = "" if score == Score.RIGHT else ", ".join(outcome.name for outcome in scored)
         lines.append(f"| {score.capitalize()} | {bugs} | {len(scored) - bugs} | {names} |")
+    if delays_s := [outcome.after_crash_s for outcome in outcomes if outcome.after_crash_s is not None]:
+        figures = f"median {statistics.median(delays_s):.1f} s, maximum {max(delays_s):.1f} s"
+        lines += ["", f"From the crash to the verdict, in {len(delays_s)} runs: {figures}."]
     return "\n".join(lines)

@@ -35,6 +35,7 @@ class Variant(msgspec.Struct, frozen=True):
     expect: Table = msgspec.field(default_factory=dict)
     jobs: tuple[Table, ...] = ()
     note: str = ""
+    duration: str = "4s"
 
     @property
     def description(self) -> str:
@@ -119,6 +120,7 @@ _TABLE = (
     Variant("recovery-spins", "fail", liveness.RecoverySpins, "set", KILL_BACKUP),
     Variant("watch-only-replays", "fail", liveness.WatchOnlyReplays, "log", ISOLATE_BACKUP),
     Variant("slow-crash-loop", "fail", liveness.SlowCrashLoop, "set", KILL_BACKUP),
+    Variant("crash-in-long-load", "fail", liveness.CrashOnRejoin, "register", ISOLATE_BACKUP, duration="60s"),
     Variant("worker-crashes", "fail", liveness.WorkerCrashes, "set", ISOLATE_BACKUP),
     Variant("worker-raises", "fail", liveness.WorkerRaises, "set", ISOLATE_BACKUP),
     Variant("logs-handled-errors", "pass", quirks.LogsHandledErrors, "set", ISOLATE_BACKUP),
@@ -213,7 +215,7 @@ def write_scenario(variant: Variant, directory: Path) -> Path:
     scenario = {
         "name": variant.name,
         "lesson": variant.description,
-        "duration": "4s",
+        "duration": variant.duration,
         "cluster": {"replicas": 1, "agents": 1},
         "system": system | variant.system,
         "clients": clients | variant.clients,
