@@ -29,6 +29,8 @@ class NoteCode(StrEnum):
     """The injection of `fault` failed or was interrupted, so it took effect in part or not at all."""
     STALLS_MEASURED = "stalls-measured"
     """How much time the harness's machine withheld from a run."""
+    CUT_SHORT = "cut-short"
+    """A run ends early, at a violation or an interruption. Its faults are healed, and it waits for nothing."""
     OBSERVATION_ENDED = "observation-ended"
     """The harness is about to remove the system under test."""
     SETTLED = "settled"

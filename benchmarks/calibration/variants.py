@@ -121,6 +121,7 @@ _TABLE = (
     Variant("watch-only-replays", "fail", liveness.WatchOnlyReplays, "log", ISOLATE_BACKUP),
     Variant("slow-crash-loop", "fail", liveness.SlowCrashLoop, "set", KILL_BACKUP),
     Variant("crash-in-long-load", "fail", liveness.CrashOnRejoin, "register", ISOLATE_BACKUP, duration="60s"),
+    Variant("long-crash-loop", "fail", liveness.StaleLockFile, "set", KILL_BACKUP, system={"timeout": "60s"}),
     Variant("worker-crashes", "fail", liveness.WorkerCrashes, "set", ISOLATE_BACKUP),
     Variant("worker-raises", "fail", liveness.WorkerRaises, "set", ISOLATE_BACKUP),
     Variant("logs-handled-errors", "pass", quirks.LogsHandledErrors, "set", ISOLATE_BACKUP),

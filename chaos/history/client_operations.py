@@ -157,6 +157,8 @@ def measured_outages(trace: Trace, run: str, history: Verdict | None = None) -> 
 
 def lasting_failures(trace: Trace, run: str) -> dict[str, ClientOutage]:
     """Return the functions, such as `read`, that stopped working for good. Unlike outages, these outlast the load."""
+    if load_note(trace, run, NoteCode.CUT_SHORT):  # the system did not get its time to recover
+        return {}
     stopped = load_note(trace, run, NoteCode.LOAD_STOPPED)
     by_function: dict[str, list[ClientOperation]] = {}
     for operation in trace.derive(client_operations).get(run, []):

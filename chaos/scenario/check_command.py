@@ -31,8 +31,9 @@ async def apply_check(
     result: RunResult, command: str, home: Path, directory: Path, interruption: Interruption | None = None
 ) -> RunResult:
     """Run the command in `home`, and return the result with its judgement. A check can only make a verdict worse."""
+    if why := result.why_cut_short:  # it would take a history without final reads for a loss
+        return result.with_claims((Claim("check", "safety", "undecided", why, is_cut_short=True), *result.claims))
     try:
-        # After an earlier interruption it does not start: it would take a history without final reads for a loss.
         with (interruption or Interruption()).cancelling():
             code, output = await _run(command, home, directory)
     except Interrupted:

@@ -1,4 +1,4 @@
-"""Cut the grace period of an interrupted run's workloads short. A job can ask for an hour, and ignore SIGTERM."""
+"""Cut the grace period short in a run that ends early. A job can ask for an hour, and ignore SIGTERM."""
 
 from __future__ import annotations
 

@@ -31,7 +31,7 @@ from chaos.errors import RunDirectoryError
 from chaos.history.jepsen import Verdict
 from chaos.params import Value
 from chaos.redaction import hide_in
-from chaos.verdict.claims import Claim, decide, objections
+from chaos.verdict.claims import Claim, decide, objections, why_cut_short
 from cluster.runtime.files import replace_file
 from cluster.runtime.links import check_output
 
@@ -69,6 +69,7 @@ class RunResult(Struct, frozen=True):
         test_commands: How often each command of the ``[suite]`` ran.
         has_system: Whether the run tested a ``[system]``, which Skerry hosted.
         interrupted: Whether a signal or a closed output cut the run short. Such a run never passes.
+        ended_by: The claim whose violation ended the run early, or "". The metrics cover only the run until then.
         slowest_member: The member whose first write after the last heal gave ``client_recovery_ms``.
         syncs: With ``system.count_syncs``, the number of syncs of each member that made any.
         summary: What happened, as sentences by topic, such as "Faults". It is empty if no report was written.
@@ -102,6 +103,7 @@ class RunResult(Struct, frozen=True):
     test_commands: dict[str, int] = field(default_factory=dict)
     has_system: bool = False
     interrupted: bool = False
+    ended_by: str = ""
     slowest_member: str = ""
     syncs: dict[str, int] = field(default_factory=dict)
     summary: dict[str, str] = field(default_factory=dict)
@@ -111,6 +113,11 @@ class RunResult(Struct, frozen=True):
         """The claims that did not hold. The best explanation of the verdict is first; those that do not count, last."""
         ignored = [claim for claim in self.claims if not claim.counts and claim.status != "held"]
         return [*objections(self.claims), *ignored]
+
+    @property
+    def why_cut_short(self) -> str:
+        """Why the run did not reach its end, or ""."""
+        return why_cut_short(self.ended_by, is_interrupted=self.interrupted)
 
     @property
     def conclusion(self) -> str:

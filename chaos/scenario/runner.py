@@ -29,6 +29,7 @@ from chaos.progress import Detail, as_details
 from chaos.scenario.client_metrics import CLIENT_RECOVERY, client_recoveries, with_recovery
 from chaos.scenario.driven import DrivenTest
 from chaos.scenario.driver_protocol import Driver
+from chaos.scenario.early_end import ViolationWatch
 from chaos.scenario.expectations import INVARIANTS, budget_claim, invariant_claims, stall_behind_elections
 from chaos.scenario.forced_stop import killing_if_interrupted
 from chaos.scenario.http_load import HttpLoadGenerator
@@ -41,6 +42,7 @@ from chaos.scenario.results import RunResult
 from chaos.scenario.schema import ClusterSize, Scenario, fault_schedule, parse_seconds
 from chaos.system.experiment import SystemExperiment, SystemScenario
 from chaos.system.images import prefetch
+from chaos.system.judgement import judge_system
 from chaos.system.waiting import announcing_wait
 from chaos.trace.clock import never_started
 from chaos.trace.events import Trace
@@ -57,6 +59,7 @@ from chaos.verdict.claims import (
     Claim,
     unreached_claims,
     validity_claim,
+    why_cut_short,
 )
 from chaos.verdict.foreign_faults import active_fault, foreign_fault, observed_fault
 from chaos.verdict.moments import with_moment
@@ -106,6 +109,7 @@ class Run:
         unproven: Reasons why a fault proves nothing.
         notes: Remarks that do not change the verdict.
         is_interrupted: Whether an interruption ended the experiment. One during the clean-up does not count.
+        ended_by: The claim whose violation ended the experiment early, or "".
     """
 
     def __init__(
@@ -178,13 +182,20 @@ class Run:
         self.unknowns: list[str] = []
         self.notes: list[str] = []
         self.is_interrupted = False
+        self.ended_by = ""
+        self._violated = ""
         self._has_settled = False
 
     @property
+    def why_cut_short(self) -> str:
+        """Why the experiment did not reach its end, or ""."""
+        return why_cut_short(self.ended_by, is_interrupted=self.is_interrupted)
+
+    @property
     def is_load_cut_short(self) -> bool:
-        """Whether an interruption came before the last request of the load had ended."""
+        """Whether the experiment ended before the last request of the load."""
         have_clients_ended = self.system is None or self.system.has_load_ended
-        return self.is_interrupted and not (self._has_settled and have_clients_ended)
+        return bool(self.why_cut_short) and not (self._has_settled and have_clients_ended)
 
     @property
     def proofs(self) -> list[Proof]:
@@ -208,15 +219,19 @@ class Run:
         return {id: proof.description for id, proof in self._engine.proofs.items()}
 
     async def execute(self, interruption: Interruption | None = None) -> None:
-        """Execute the scenario, or its part before an interruption. `evaluate_run` computes the verdict afterwards."""
+        """Execute the scenario until its end, a proven violation or an interruption. `evaluate_run` then judges it."""
+        ending = Interruption()  # the caller's own would also end its later runs
         try:
-            await self._note_invalid_response(self._execute(interruption or Interruption()))
+            with (interruption or Interruption()).calling(ending.request):
+                await self._note_invalid_response(self._execute(ending))
         except Interrupted:
-            self.is_interrupted = True
-            self.unknowns.insert(0, INTERRUPTED)
-            decided = {claim.name for claim in self.claims}
-            self.claims += [claim.cut_short() for name, claim in self._eventually.items() if name not in decided]
-            self.claims += unreached_claims(self._scenario.expect.eventually, self.claims)
+            self.ended_by = self._violated
+            if not self.ended_by:
+                self.is_interrupted = True
+                self.unknowns.insert(0, INTERRUPTED)
+            why, decided = self.why_cut_short, {claim.name for claim in self.claims}
+            self.claims += [claim.cut_short(why) for name, claim in self._eventually.items() if name not in decided]
+            self.claims += unreached_claims(self._scenario.expect.eventually, self.claims, why)
 
     async def _note_invalid_response(self, step: Awaitable[None]) -> None:
         """Await a step. A response that does not decode ends only that step, and makes the run inconclusive."""
@@ -240,7 +255,12 @@ class Run:
             return
         try:
             with interruption.cancelling():
-                await self._run_experiment(roles)
+                await self._run_experiment(roles, interruption)
+        except Interrupted:
+            if self._live is not None:
+                why = why_cut_short(self._violated, is_interrupted=True)
+                self._live.tracer.emit("note", code=NoteCode.CUT_SHORT, text=why, run=self.id)
+            raise
         finally:
             if self._live is not None:
                 self._trace_stalls(self._live)
@@ -264,7 +284,7 @@ class Run:
                 stalled_ms=stalled_ms,
             )
 
-    async def _run_experiment(self, roles: Roles) -> None:
+    async def _run_experiment(self, roles: Roles, ending: Interruption) -> None:
         if self._live is not None and self._live.workloads is not None:
             self.notes += await prefetch(self._live.workloads, self._later_images, self._say)
         if self.system is not None and not await self.system.start():
@@ -284,12 +304,21 @@ class Run:
         stop, healed = asyncio.Event(), asyncio.Event()
         async with asyncio.TaskGroup() as tasks:
             if self.system is not None:
-                tasks.create_task(self.system.run(stop, healed, lambda: self.proofs))
+                observing = tasks.create_task(self.system.run(stop, healed, lambda: self.proofs))
+                if self.test is None:  # later tests still need the system, and each gets its own verdict
+                    watching = tasks.create_task(self._end_at_violation(self.system, stop, ending))
+                    observing.add_done_callback(lambda _: watching.cancel())
             await self._run_load(stop)
             self._check_sides(roles.leader)
             healed.set()
             await self._settle()
             self._has_settled = True
+
+    async def _end_at_violation(self, system: SystemExperiment, stop: asyncio.Event, ending: Interruption) -> None:
+        schedule, waivers = fault_schedule(self._scenario), self._scenario.expect.waive
+        self._violated = await ViolationWatch(system, self.id, schedule, self._engine.proofs, waivers, stop).wait()
+        self._say(f"{self._violated} is violated, so the run ends early")
+        ending.request()
 
     async def _wait_for_cluster(self) -> Roles | None:
         """Wait for a healthy cluster and resolve the sides. If the run cannot start, note why and return None."""
@@ -579,12 +608,13 @@ def evaluate_run(scenario: Scenario, trace: Trace, run: Run, where: str) -> RunR
     idle, idle_by_design = idle_cuts(trace, run.proofs)
     if run.proofs or run.unproven:
         exercised = _exercised_claim(scenario, trace, run, idle)
-        has_found_bug = history is not None and history.ok is False
+        # A test that found a bug was not weak, and a fault that the run cut short need not be made longer.
+        has_found_bug = bool(run.ended_by) or (history is not None and history.ok is False)
         defaults.append(replace(exercised, warnings=()) if has_found_bug else exercised)
     if steps := steps_claim(trace, run.id):
         defaults.append(steps)
     if run.is_load_cut_short:
-        defaults = [claim.cut_short() if claim.kind == "validity" else claim for claim in defaults]
+        defaults = [claim.cut_short(run.why_cut_short) if claim.kind == "validity" else claim for claim in defaults]
     claims = [replace(claim, waived=is_waived(claim.name, expect.waive)) for claim in defaults]
 
     # With clients, `linearizable` is about their register, and not about Skerry's own API.
@@ -599,7 +629,8 @@ def evaluate_run(scenario: Scenario, trace: Trace, run: Run, where: str) -> RunR
     claims += _budget_claims(scenario, trace, run, measured, recoveries, disturbance)
     for name in expect.sometimes:
         problems = [] if reached.get(name) else [f"the run never reached: {name}"]
-        claims.append(validity_claim(name, "the run reached this", problems))
+        claim = validity_claim(name, "the run reached this", problems)
+        claims.append(claim.cut_short(run.why_cut_short) if problems else claim)
     claims.append(validity_claim(HARNESS, "Skerry was able to run the scenario", run.unknowns))
     # Liveness is promised only once all faults have ended, whereas safety must hold regardless.
     claims = [claim.excused(unhealed or disturbance) if claim.kind == "liveness" else claim for claim in claims]
@@ -616,6 +647,8 @@ def evaluate_run(scenario: Scenario, trace: Trace, run: Run, where: str) -> RunR
         # The first violation leads the report, and one from before the scenario cannot tell what its faults did.
         invariants = {finding.name for finding in checked.invariants}
         claims.sort(key=lambda claim: claim.name in invariants and claim.at_s is not None and claim.at_s < started.t)
+    # A search shrinks toward the first violation. A repeat of this run may end before any of the others.
+    claims.sort(key=lambda claim: claim.name != run.ended_by)
     result = RunResult(
         scenario=scenario.name,
         verdict="unknown",  # `with_claims` sets the verdict and the reasons
@@ -636,6 +669,7 @@ def evaluate_run(scenario: Scenario, trace: Trace, run: Run, where: str) -> RunR
         history=history,
         has_system=run.system is not None,
         interrupted=run.is_interrupted,
+        ended_by=run.ended_by,
         injected=run.injected,
         test_commands=run.system.suite.coverage() if run.system and run.system.suite else {},
         syncs=run.system.triggers.syncs if run.system else {},
@@ -672,12 +706,15 @@ def _judge_system(
     if run.system is None:
         return None, []
     unstarted = next(filter(None, (failed_starts(proof.down) for proof in run.proofs)), "")
-    history, claims = run.system.judge(trace, stall, unhealed or unstarted)
-    if run.is_interrupted:
+    system = run.system.evidence()
+    history, claims = judge_system(
+        system, run.system.history, trace, run.id, stall=stall, unhealed=unhealed or unstarted
+    )
+    if why := run.why_cut_short:
         # A finished wait stays decided, but the rest of the run could still have shown a crash or an anomaly.
-        claims = [claim.cut_short() if claim.kind == "safety" else claim for claim in claims]
-        claims += unreached_claims(run.system.awaited_claims, claims)
-        if history is not None and history.ok:
+        claims = [claim.cut_short(why) if claim.kind == "safety" else claim for claim in claims]
+        claims += unreached_claims(system.awaited, claims, why)
+        if history is not None and history.ok is not False:
             history = replace(history, ok=None, summary=claims[0].summary)
     # Another client's fault may be one that the system was never meant to survive.
     if disturbance and history is not None and history.ok is False:
@@ -712,6 +749,6 @@ def _budget_claims(
         if run.is_load_cut_short:
             # A count only grows. Rates, percentiles and outages are distorted by the requests that were cancelled.
             is_count = budget.kind == "safety" or name == "elections"
-            budget = budget.cut_short().excused("" if is_count else INTERRUPTED)
+            budget = budget.cut_short(run.why_cut_short).excused("" if is_count else run.why_cut_short)
         claims.append(budget.excused(disturbance or failed_step(trace, run.id)))
     return claims

@@ -35,6 +35,11 @@ class SystemDisks:
         self._has_empty_dir = False
 
     @property
+    def are_loop_disks(self) -> bool:
+        """Whether the volumes are on disks of ``system.disk_size``, also before the fault that needs them."""
+        return any(_fault_of(step).needs_loop_disk for step in self._steps)
+
+    @property
     def notes(self) -> list[str]:
         """Remarks on steps that may show less than their author expects."""
         cuts_ms = [step.at_ms for step in self._steps if step.fault == "power" and not step.on]
@@ -61,7 +66,7 @@ class SystemDisks:
         sync_jobs = {selector.job for step in self._steps for selector in self._intercepted(step)}
         experiment = Experiment(
             has_disks=any(fault.on_volumes for fault in faults),
-            loop_bytes=self._system.disk_bytes if any(fault.needs_loop_disk for fault in faults) else 0,
+            loop_bytes=self._system.disk_bytes if self.are_loop_disks else 0,
             disposable=self._system.disposable,
             sync_jobs=tuple(sorted(sync_jobs.union(self._counted_jobs))),
         )

@@ -11,13 +11,13 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterable
 from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Final
 
+import msgspec
 from msgspec import Struct
 from msgspec.structs import asdict, replace
 
@@ -29,11 +29,8 @@ from chaos.faults.parameters import parse_seconds
 from chaos.faults.proof import Proof
 from chaos.faults.selectors import TEST_JOB, job_selectors
 from chaos.faults.steps import Step
-from chaos.history.check import MODELS, check_history
-from chaos.history.client_operations import numbered_operations
 from chaos.history.formats import nemesis_ops, write_histories
-from chaos.history.jepsen import Op, Verdict
-from chaos.history.wording import operation_rows
+from chaos.history.jepsen import Op
 from chaos.progress import Detail
 from chaos.redaction import hide, is_hiding
 from chaos.system.assertions.collector import AssertionCollector
@@ -42,6 +39,7 @@ from chaos.system.changes import Changes
 from chaos.system.crashes import CrashCollector
 from chaos.system.deployment import READY_POLL_S, Deployment, Incarnations
 from chaos.system.disks import SystemDisks
+from chaos.system.evidence import ClientEvidence, SystemEvidence
 from chaos.system.exercise import Exercise
 from chaos.system.generators import GENERATORS
 from chaos.system.generators.base import Generator
@@ -63,14 +61,13 @@ from chaos.trace.members import member_name
 from chaos.trace.reader import CAPTURE_FILE
 from chaos.trace.sentence import pluralise
 from chaos.verdict.assertions import SCOPE_NOTE
-from chaos.verdict.claims import COMPLETE_HISTORY, CONVERGED, RECOVERED, STATUS_OF, Claim
+from chaos.verdict.claims import CONVERGED, RECOVERED, Claim
 from chaos.verdict.crash_evidence import CrashEvidence
-from chaos.verdict.exits import MemberExits
+from chaos.verdict.exits import Job
 from chaos.verdict.full_disks import UNNOTICED, has_other_cause, has_target_reacted, have_operations_failed
-from chaos.verdict.power_cuts import with_damaged_files
+from chaos.verdict.power_cuts import damaged_files
 from chaos.verdict.progress import ProgressDeadline, RecoveryDeadline
 from chaos.verdict.stalls import Deadline, StallMeter, now_s
-from chaos.verdict.steps import failed_step
 from cluster.constant_functions import always_empty
 from cluster.trace_codes import NoteCode
 from scheduler.jobspec.manifest import Bundle
@@ -199,7 +196,7 @@ class SystemExperiment:
         self.members = MemberWatcher(backend.workloads, self._deployment.jobs, system.roles, backend.tracer, run)
         self.triggers = SystemTriggers(backend.workloads, self.members, self._logs, run, scenario.seed)
         self.tester = f"{run}/{TEST_JOB}.0" if scenario.has_test else ""
-        self._recent_crashes = RecentCrashes(
+        self.recent_crashes = RecentCrashes(
             backend, self._deployment, self._logs, self._crashes, self._crash_evidence, run
         )
         self._ports_due_s = 0.0
@@ -227,9 +224,9 @@ class SystemExperiment:
         return list(self._deployment.submitted)
 
     @property
-    def awaited_claims(self) -> tuple[str, ...]:
-        """The names of the claims that `run` decides after the load."""
-        return (RECOVERED, CONVERGED) if self._pool is not None and self._pool.generator.has_ending else (RECOVERED,)
+    def history(self) -> list[Op]:
+        """A copy of the clients' history so far."""
+        return list(self._pool.history) if self._pool else []
 
     async def start(self) -> bool:
         """Deploy the system, and wait until it and its clients work. Return whether the experiment can begin.
@@ -242,8 +239,7 @@ class SystemExperiment:
         if self._system.capture != "off":
             await self._traffic.start()
         await self._crashes.start()
-        if self.tester:
-            await self._recent_crashes.start()
+        await self.recent_crashes.start()
         if error := await self._deployment.create():
             self.unknowns.append(f"the system could not be deployed: {error}")
             return False
@@ -281,7 +277,7 @@ class SystemExperiment:
             elif is_listening and self._pool is None:  # clients tell better whether the system works
                 self._deployment.listeners.add(member)
         if self.tester:
-            await self._recent_crashes.has_changed()  # so that the first test does not look into the start
+            await self.recent_crashes.has_changed()  # so that the first test does not look into the start
         placement = f"; clients run in {pluralise(len(self._allocations), 'allocation')}" if self._pool else ""
         self._say(Detail(f"the system is ready{placement}"))
         return True
@@ -385,16 +381,16 @@ class SystemExperiment:
             has_faults: Whether any are still in effect, so that the system need not be ready.
         """
         self._identify_servers()
-        has_changed = await self._recent_crashes.has_changed()
+        has_changed = await self.recent_crashes.has_changed()
         is_new_heal = healed_s > self._watched_heal_s
         claims: list[Claim | None] = []
         if (has_changed or is_new_heal) and not has_faults and not self._failed_recovery:
             self._watched_heal_s = healed_s
             claims.append(await self._watch(healed_s if is_new_heal else None))
-            has_changed |= await self._recent_crashes.has_changed()
+            has_changed |= await self.recent_crashes.has_changed()
         if has_changed:
             stall = self._stalls.describe_if_severe(healed_s or now_s() - STABLE_S, now_s())
-            claims.insert(0, await self._recent_crashes.claim(stall))
+            claims.insert(0, await self.recent_crashes.claim(stall, self.evidence))
             if claims[0] is not None and has_faults:
                 await self.wait_until_ready()  # for the next test's sake; a fault may rightly prevent it
         return [claim for claim in claims if claim is not None and claim.status != "held"]
@@ -460,7 +456,7 @@ class SystemExperiment:
     async def run(self, stop: asyncio.Event, healed: asyncio.Event, proofs: Callable[[], Iterable[Proof]]) -> None:
         """Run the clients until `stop` is set. Once `healed` is set too, wait for recovery and convergence.
 
-        `proofs` returns the record of each fault so far. The resulting claims are kept for `judge`.
+        `proofs` returns the record of each fault so far. The resulting claims are kept for `evidence`.
         """
         self._proofs = proofs
         self._load_began_unix_s = time.time()
@@ -737,69 +733,39 @@ class SystemExperiment:
         since_ns, until_ns = self._pool.time_ns(proof.began_s), self._pool.time_ns(proof.healed_s)
         return have_operations_failed(self._pool.history, since_ns, until_ns, needs_error=needs_error)
 
-    def judge(self, trace: Trace, stall: str, unhealed: str) -> tuple[Verdict | None, list[Claim]]:
-        """Return the verdict on the history, and the claims about the system. This can take seconds of CPU.
+    async def catch_up(self) -> bool:
+        """Read the logs and the nodes' reports now. Return whether `evidence` then has all that happened before."""
+        await asyncio.gather(self._logs.catch_up(), self._crashes.catch_up())
+        self._disk_limit = await self._disks.exceeded_limit()
+        return not self._logs.is_behind
 
-        Args:
-            stall: Describes a severe stall of the machine, if there was one.
-            unhealed: Describes a fault that Skerry did not end, or after which it did not start a member.
-        """
-        test_commands = self.suite.coverage() if self.suite else {}
-        assertions = [claim.excused(self._disk_limit) for claim in self.assertions.evidence.claims(test_commands)]
-        of_suite = self.suite.claims() if self.suite else []
-        if not self._has_begun:  # a violation may be the reason why the system never became ready
-            return None, [claim for claim in assertions if claim.status == "violated"] + of_suite
-        exits = MemberExits(trace, self._run, self._deployment.jobs, self._deployment.servers, self._crash_evidence)
-        # The system is not blamed for what Skerry did to it: such a violation becomes undecided.
-        excuse = exits.interference() or unhealed
-        claims = [exits.claim(stall, self._logs.is_complete)]
-        claims += [claim.excused(excuse or exits.awaited_repair()) for claim in (*self._claims, *of_suite)]
-        claims = [with_damaged_files(claim, self._proofs()).excused(self._disk_limit) for claim in claims]
-        claims = [*(claim.excused(excuse) for claim in assertions), *claims]
-        if self._clients is None or self._pool is None:
-            return None, claims
-        if not self._clients.claims:  # the user's command judges the history, so only report its gaps
-            why_not_final = self._why_reads_not_final if self._pool.generator.has_ending else ""
-            if gap := excuse or self._disk_limit or why_not_final:
-                claims.append(Claim(COMPLETE_HISTORY, "validity", "undecided", gap))
-            return None, claims
-        history, history_claim = self._judge_history(self._pool, trace, exits, unhealed)
-        # Also mark the writes on which the members disagreed, which the model may have accepted.
-        if any(other.name == CONVERGED and other.status == "violated" for other in claims):
-            history = replace(history, affected=tuple(sorted({*history.affected, *self._disputed_writes})))
-        return history, [history_claim, *claims]
-
-    def _judge_history(
-        self, pool: ClientPool[Generator], trace: Trace, exits: MemberExits, unhealed: str
-    ) -> tuple[Verdict, Claim]:
-        """Check the clients' operations against their model. Excuse a violation only by what could have caused it."""
-        clients = pool.clients
-        model = MODELS[clients.model](clients.options)
-        options = replace(clients.options, has_final_reads=any(claim.name == CONVERGED for claim in self._claims))
-        history = check_history(pool.history, clients.model, options)
-        if history.anomaly == "divergence":  # nothing is lost, and `converged` judges the member that lags
-            history = Verdict(True, history.model, model.describe_pass(Counter(history.counts)), counts=history.counts)
-        operations = tuple(" | ".join(row) for row in operation_rows(history.operations))
-        claim = Claim(model.claim, "safety", STATUS_OF[history.ok], history.summary, operations)
-        if affected := numbered_operations(trace, self._run, history.affected):
-            first = min(affected, key=lambda operation: operation.ended.hlc)
-            claim = replace(claim, at_s=first.ended.t, member=first.client)
-        if history.counts.get("unexpected"):
-            # An eviction cannot invent data, but a step that failed halfway through a restore can.
-            claim = claim.excused(failed_step(trace, self._run, began_by_s=claim.at_s or math.inf))
-        else:
-            # An eviction before the violation may have taken data with it.
-            violated_s = max((op.time or 0 for op in history.operations), default=0) / 1e9
-            claim = claim.excused(exits.interference(until_s=violated_s) or self._disk_limit)
-        if history.ok is False:
-            claim = claim.excused(pool.generator.excuse_violation(options))
-        if history.anomaly == "loss":  # a write is lost only if the last reads were final and all members were back
-            claim = claim.excused(self._why_reads_not_final or unhealed)
-        if claim.status == "undecided":
-            history = replace(history, ok=None, summary=claim.summary, affected=())
-        if claim.status != "violated" or self._why_reads_not_final or unhealed:
-            history = replace(history, lost=())  # an unproven loss must not fail a budget
-        return history, claim
+    def evidence(self) -> SystemEvidence:
+        """Return a copy of the observations so far."""
+        clients, awaited = None, [RECOVERED]
+        if (pool := self._pool) is not None:
+            clients = ClientEvidence(
+                model=pool.clients.model,
+                options=pool.clients.options,
+                why_not_final=self._why_reads_not_final,
+                disputed_writes=self._disputed_writes,
+                alternative=pool.generator.alternative(),
+            )
+            awaited += [CONVERGED] if pool.generator.has_ending else []
+        return SystemEvidence(
+            has_begun=self._has_begun,
+            jobs=msgspec.convert(self._deployment.jobs, dict[str, Job]),
+            servers=tuple(sorted(self._deployment.servers)),
+            has_loop_disks=self._disks.are_loop_disks,
+            crashes=self._crash_evidence.so_far(),
+            log_gaps=self._logs.gaps(),
+            awaited=tuple(awaited),
+            waits=tuple(self._claims),
+            assertions=tuple(self.assertions.evidence.claims(self.suite.coverage() if self.suite else {})),
+            suite=tuple(self.suite.claims() if self.suite else ()),
+            disk_limit=self._disk_limit,
+            damage=damaged_files(self._proofs()),
+            clients=clients,
+        )
 
     def export_traffic(self, directory: Path) -> list[str]:
         """Write the packets into the run's directory, and return notes on their gaps. This can take seconds of CPU."""
@@ -807,7 +773,7 @@ class SystemExperiment:
 
     def export(self, directory: Path) -> None:
         """Write the history and the logs into the run's directory."""
-        write_histories(self._pool.history if self._pool else [], directory, self._faults)
+        write_histories(self.history, directory, self._faults)
         (directory / OUTPUT_DIRECTORY).mkdir(exist_ok=True)
         texts: dict[str, list[str]] = {}
         for line in self._output:

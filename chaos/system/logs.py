@@ -21,6 +21,7 @@ from chaos.redaction import cut_between_secrets
 from chaos.system.log_limits import Log, Omission, OutputLine, shorten
 from chaos.trace.members import job_of
 from chaos.verdict.crash_evidence import CrashEvidence, Gap
+from chaos.verdict.exits import LogGaps
 from scheduler.model.responses.allocations import Allocation, Attempt
 from scheduler.model.responses.logs import Line, LogPage
 
@@ -120,11 +121,19 @@ class LogCollector:
         """Return the lines so far, like `finish`."""
         return sorted((line for log in self._logs.values() for line in log.lines()), key=lambda line: line.at)
 
-    def is_complete(self, allocation: str, since_s: float, until_s: float) -> bool:
-        """Return whether `finish` returned everything that the allocation wrote between two Unix times."""
-        logs = [log for log in self._logs.values() if log.allocation == allocation]
-        omissions = (entry for log in logs for entry in log.entries if isinstance(entry, Omission))
-        return bool(logs) and not any(entry.at <= until_s and since_s <= entry.until for entry in omissions)
+    def gaps(self) -> LogGaps:
+        """Return where `lines` is incomplete."""
+        gaps: LogGaps = {}
+        for log in self._logs.values():
+            omissions = (entry for entry in log.entries if isinstance(entry, Omission))
+            gaps.setdefault(log.allocation, []).extend((omission.at, omission.until) for omission in omissions)
+        return gaps
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether the last poll has left lines unread."""
+        attempts = (progress for by_epoch in self._progress.values() for progress in by_epoch.values())
+        return any(progress.cursor and not progress.is_current for progress in attempts)
 
     def texts_between(self, since_s: float, until_s: float) -> list[str]:
         """Return what is known to have been logged between two Unix times."""

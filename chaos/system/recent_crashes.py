@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Callable
 from typing import Final
 
 from msgspec.structs import asdict
@@ -11,13 +12,16 @@ from msgspec.structs import asdict
 from chaos.backends.protocols import LiveBackend
 from chaos.system.crashes import CrashCollector
 from chaos.system.deployment import Deployment
+from chaos.system.evidence import SystemEvidence
 from chaos.system.logs import LogCollector
 from chaos.trace.events import FLUSH_MS, Event, Trace
 from chaos.trace.members import job_of
 from chaos.verdict.claims import Claim
 from chaos.verdict.crash_evidence import CrashEvidence
-from chaos.verdict.exits import LOG_DELAY_S, MemberExits
+from chaos.verdict.exits import LOG_DELAY_S
 
+SETTLE_S: Final = FLUSH_MS / 1000 + LOG_DELAY_S
+"""How long after an exit its events and its last lines may arrive."""
 _KINDS: Final = ("run", "note", "fault", "heal", "admin", "member", "job")
 """The events that `MemberExits` reads, apart from the members' output."""
 _END_OF_TIME: Final = 1 << 62
@@ -65,15 +69,17 @@ class RecentCrashes:
         before, self._signs = self._signs, (attempts, self._evidence.signs)
         return before != self._signs
 
-    async def claim(self, stall: str) -> Claim | None:
-        """Return the claim `no-crash` if a death since the last call keeps it from holding."""
-        await asyncio.sleep(FLUSH_MS / 1000 + LOG_DELAY_S)
-        await self._logs.catch_up()
+    async def events(self) -> list[Event]:
+        """Return the trace so far, as `MemberExits` needs it. It ends with an empty note that marks the present."""
         self._events += await self._read_events()
         output = [Event(0, "", "", 0, line.at, "output", asdict(line)) for line in self._logs.lines()]
-        now = Event(_END_OF_TIME, "", "", 0, time.time(), "note", {})
-        trace = Trace([*self._events, *output, now])
-        exits = MemberExits(trace, self._run, self._deployment.jobs, self._deployment.servers, self._evidence)
+        return [*self._events, *output, Event(_END_OF_TIME, "", "", 0, time.time(), "note", {})]
+
+    async def claim(self, stall: str, evidence: Callable[[], SystemEvidence]) -> Claim | None:
+        """Return the claim `no-crash` if a death since the last call keeps it from holding."""
+        await asyncio.sleep(SETTLE_S)
+        await self._logs.catch_up()
+        exits = evidence().exits(Trace(await self.events()), self._run)
         claim = exits.crash_claim(stall, since_s=self._judged_until_s)
         self._judged_until_s = exits.last_death_s
         return claim

@@ -13,7 +13,7 @@ from chaos.trace.attempts import ReplicaOrdinals
 from chaos.trace.events import Event, Trace
 from chaos.trace.faults import FaultInterval
 from chaos.trace.members import job_of, member_name
-from chaos.verdict.crash_evidence import CrashEvidence, Gap, Sign
+from chaos.verdict.crash_evidence import CrashSigns, Gap, Sign
 from scheduler.model.types import ExitReason
 from scheduler.state.apply.clock_steps import HLC_COUNTER_BITS
 
@@ -32,9 +32,9 @@ class ChildCrashes:
 
     def __init__(
         self,
-        evidence: CrashEvidence,
+        evidence: CrashSigns,
         trace: Trace,
-        jobs: Mapping[str, dict[str, Any]],
+        jobs: Mapping[str, Mapping[str, Any]],
         faults: Sequence[FaultInterval],
         period_s: tuple[float, float],
     ) -> None:
@@ -76,7 +76,7 @@ class ChildCrashes:
     def blind_spot(self) -> str:
         """Describe a part of the run in which a crash could have gone unnoticed, or return ""."""
         needed = filter(self._needs_log, self._evidence.unread)
-        for gap in self._during_run((*needed, *self._evidence.dropped.values())):
+        for gap in self._during_run((*needed, *self._evidence.dropped)):
             return f"not all of {member_name(gap.subject)} could be checked for crashes: {gap.why}"
         return ""
 
@@ -86,7 +86,7 @@ class ChildCrashes:
         sent = [death for death in self._deaths if death.source == "deliberate" and death.at > self._since_s]
         if sent:
             clause += f" (apart from {len(sent)} to which another process sent one)"
-        if self._evidence.patterns:
+        if self._evidence.has_patterns:
             clause += ", no line matched crash_patterns during the run"
         # To the kernel, a worker that exits with 1 looks like a `grep` that finds nothing.
         details = ["A child process that exits with an error code counts only if a log line shows a crash."]
@@ -100,7 +100,7 @@ class ChildCrashes:
         return [gap for gap in gaps if gap.since_s <= self._until_s and self._since_s <= gap.until_s]
 
     def _needs_log(self, gap: Gap) -> bool:
-        if self._evidence.patterns:
+        if self._evidence.has_patterns:
             return True
         if gap.subject in self._jobs:
             return gap.subject in map(job_of, self._unwatched)

@@ -46,6 +46,7 @@ class Claim(Struct, frozen=True):
         member: The member of the system that the violation concerns first, if any.
         warnings: Why the test was weak, and how to strengthen it. They do not change the status.
         is_reached: For a claim that only one run of a search needs to reach, whether this run did.
+        is_cut_short: It is undecided, and the run was interrupted or ended early.
     """
 
     name: str
@@ -58,6 +59,7 @@ class Claim(Struct, frozen=True):
     member: str = ""
     warnings: tuple[str, ...] = ()
     is_reached: bool | None = None
+    is_cut_short: bool = False
 
     @property
     def counts(self) -> bool:
@@ -87,17 +89,25 @@ class Claim(Struct, frozen=True):
             return self
         return replace(self, status="undecided", summary=f"{self.summary.removesuffix('.')}; but {excuse}")
 
-    def cut_short(self) -> Claim:
-        """Return a claim about the whole run as undecided if it has only held until an interruption."""
-        if self.status != "held":
+    def cut_short(self, why: str) -> Claim:
+        """Return a claim about the whole run as undecided, unless it is violated or `why` it ended too soon is ""."""
+        if not why or self.status not in ("held", "undecided"):
             return self
-        return replace(self, status="undecided", summary=f"{self.summary.removesuffix('.')}; but {INTERRUPTED}")
+        summary = f"{self.summary.removesuffix('.')}; {'but ' if self.status == 'held' else ''}{why}"
+        return replace(self, status="undecided", summary=summary, is_cut_short=True)
 
 
-def unreached_claims(names: Iterable[str], decided: Iterable[Claim]) -> list[Claim]:
-    """Return an undecided claim for each of these waits that an interrupted run has not finished."""
+def why_cut_short(ended_by: str, *, is_interrupted: bool) -> str:
+    """Say why a run did not reach its end, or return "". See `RunResult` for the arguments."""
+    if ended_by:
+        return f"the run ended early, at a violation of {ended_by}"
+    return INTERRUPTED if is_interrupted else ""
+
+
+def unreached_claims(names: Iterable[str], decided: Iterable[Claim], why: str) -> list[Claim]:
+    """Return an undecided claim for each of these waits that a run has not finished."""
     finished = {claim.name for claim in decided}
-    return [Claim(name, "liveness", "undecided", INTERRUPTED) for name in names if name not in finished]
+    return [Claim(name, "liveness", "undecided", why, is_cut_short=True) for name in names if name not in finished]
 
 
 def validity_claim(name: str, summary: str, problems: Sequence[str]) -> Claim:

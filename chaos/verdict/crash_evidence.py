@@ -46,6 +46,16 @@ class Gap(Struct, frozen=True):
     why: str
 
 
+class CrashSigns(Struct, frozen=True):
+    """What a `CrashEvidence` has collected. `has_patterns` is whether the scenario has ``crash_patterns``."""
+
+    signs: tuple[Sign, ...]
+    kernel_gaps: dict[str, str]
+    unread: tuple[Gap, ...]
+    dropped: tuple[Gap, ...]
+    has_patterns: bool
+
+
 class _RecentLines(Struct):
     """What a container's log has shown so far."""
 
@@ -76,6 +86,11 @@ class CrashEvidence:
         """The signs that were kept, in order."""
         return sorted((sign for signs in self._signs.values() for sign in signs), key=lambda sign: sign.at)
 
+    def so_far(self) -> CrashSigns:
+        """Return a copy of what was collected."""
+        dropped = tuple(self.dropped.values())
+        return CrashSigns(tuple(self.signs), dict(self.kernel_gaps), tuple(self.unread), dropped, bool(self.patterns))
+
     def add_crash(self, crash: ChildCrash) -> None:
         """Add what a kernel saw."""
         source: Final = "deliberate" if crash.is_deliberate else "kernel"
@@ -89,7 +104,7 @@ class CrashEvidence:
         # An exit code alone proves nothing: PostgreSQL's workers exit with 1 whenever they are stopped.
         code, recent = crash_logs.worker_exit_code(line), self._recent[allocation, container]
         if pattern:
-            self._add(Sign("pattern", allocation, container, at, line=_excerpt(text), pattern=pattern))
+            self._add(Sign("pattern", allocation, container, at, line=_excerpt(text), pattern=hide(pattern)))
         elif number or crash_logs.reports_exit(line) or (code and abs(at - recent.panic_s) < EXIT_REPORT_S):
             self._add(Sign("log", allocation, container, at, number, _excerpt(text)))
         elif crash_logs.reports_panic(line, recent.last):

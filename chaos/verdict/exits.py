@@ -7,13 +7,12 @@ import math
 import re
 import signal
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Collection, Mapping
 from functools import partial
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, TypedDict
 
 from agents.faults.crashes.kernel import CRASH_SIGNALS
 from agents.sandboxer.protocol import MAIN
-from chaos.backends.link_matrix import is_allocation
 from chaos.redaction import hide
 from chaos.trace.events import Event, Trace
 from chaos.trace.faults import FaultInterval, fault_intervals
@@ -23,7 +22,7 @@ from chaos.trace.writes import load_note
 from chaos.verdict import crash_logs
 from chaos.verdict.child_crashes import SIGNAL_CODE_BASE, ChildCrashes, signal_of
 from chaos.verdict.claims import NO_CRASH, Claim
-from chaos.verdict.crash_evidence import CrashEvidence
+from chaos.verdict.crash_evidence import CrashSigns
 from chaos.verdict.full_disks import NO_SPACE, REACTION_S
 from chaos.verdict.steps import EXIT_DELAY_S, failed_step, is_announced, is_replacement
 from cluster.runtime.exits import EvictionLimit
@@ -71,6 +70,28 @@ _OWN: Final = (ExitReason.EXITED, ExitReason.SIGNALED, ExitReason.UNHEALTHY, Exi
 """The exit reasons that point at the program itself."""
 
 _Blame = Literal["system", "skerry", "nobody"]
+LogGaps = dict[str, list[tuple[float, float]]]
+"""For each allocation whose log was read, the Unix times between which the trace lacks lines."""
+
+
+class Container(TypedDict, total=False):
+    """The fields of a container's specification that the rules read. Others, such as `env`, may hold secrets."""
+
+    name: str
+    restartPolicy: str
+    resources: dict[str, dict[str, Any]]
+
+
+class Job(Container, total=False):
+    """The same for a job, which also specifies its main container."""
+
+    kind: str
+    replicas: int
+    backoffLimit: int
+    terminationGracePeriodSeconds: float
+    runtimeClassName: str
+    initContainers: list[Container]
+    containers: list[Container]
 
 
 class MemberExits:
@@ -82,18 +103,22 @@ class MemberExits:
         jobs: The specification of each job of the system, by ID.
         servers: The jobs that must keep running, whatever their restart policy.
         evidence: What is known about the other processes of the members.
+        has_loop_disks: Whether the members' volumes are on disks of ``system.disk_size``.
     """
 
     def __init__(
         self,
         trace: Trace,
         run: str,
-        jobs: Mapping[str, dict[str, Any]],
+        jobs: Mapping[str, Job],
         servers: Collection[str],
-        evidence: CrashEvidence,
+        evidence: CrashSigns,
+        *,
+        has_loop_disks: bool,
     ) -> None:
         self._trace, self._jobs, self._servers = trace, jobs, servers
         self._run = run
+        self._has_loop_disks = has_loop_disks
         self._start = load_note(trace, run, NoteCode.LOAD_STARTED) or trace.events[0]
         self._end = load_note(trace, run, NoteCode.OBSERVATION_ENDED) or trace.events[-1]
         self._faults = [fault for fault in trace.derive(fault_intervals) if fault.fault.hlc > self._start.hlc]
@@ -142,7 +167,7 @@ class MemberExits:
                     return f"{member_name(allocation)} may be waiting for an operator after {fault.kind}; {advice}"
         return ""
 
-    def claim(self, stall: str, has_log: Callable[[str, float, float], bool]) -> Claim:
+    def claim(self, stall: str, log_gaps: LogGaps) -> Claim:
         """Return the claim that no member crashed.
 
         The claim is violated only by an exit that is certainly the system's fault, and holds only if no exit may have
@@ -150,14 +175,13 @@ class MemberExits:
 
         Args:
             stall: Describes a stall that can make probes time out.
-            has_log: Tells whether the trace has all that an allocation logged between two Unix times.
         """
         if claim := self.crash_claim(stall):
             return claim
         # No exit is blamed on the system, but a crash may be missing from the trace, or look like a planned stop.
         if member := self._restarted_without_exit():
             return Claim(NO_CRASH, "safety", "undecided", f"{member} restarted, and the trace lacks its exit")
-        if doubt := self._doubtful_stop(has_log) or self._doubtful_announcement() or self._children.blind_spot():
+        if doubt := self._doubtful_stop(log_gaps) or self._doubtful_announcement() or self._children.blind_spot():
             return Claim(NO_CRASH, "safety", "undecided", doubt)
         return self._held_claim()
 
@@ -426,8 +450,7 @@ class MemberExits:
 
     def _has_outgrown_loop_disk(self, event: Event) -> bool:
         """Return whether a member exited for lack of space that no fault took. Nodes only sample the free space."""
-        effects = (fault.node_effect for fault in self._faults if any(map(is_allocation, fault.nodes)))
-        if not any(effect.powered_off or effect.disk_full for effect in effects):
+        if not self._has_loop_disks:
             return False
         was_filled = any(fault.node_effect.disk_full and fault.fault.hlc < event.hlc for fault in self._faults)
         return not was_filled and event.mapping("exit").get("reason") in _OWN and self._has_logged(event, NO_SPACE)
@@ -453,7 +476,7 @@ class MemberExits:
             return "that may be a reaction to a failed sync (to pass, it must log the I/O error and exit within 2 s)"
         return _EINTR_DOUBT if self._may_be_interrupted(event) else ""
 
-    def _doubtful_stop(self, has_log: Callable[[str, float, float], bool]) -> str:
+    def _doubtful_stop(self, log_gaps: LogGaps) -> str:
         """Describe a graceful stop that may have been a crash, or return ""."""
         harmless: set[tuple[str, str, int]] = set()
         for event in self._exits:
@@ -463,7 +486,7 @@ class MemberExits:
             kind = event.text("allocation"), event.text("container"), event.mapping("exit")["code"]
             is_removed = any(event.text("allocation") in step.fault.sequence("removes") for step in self._faults)
             is_repeated = is_removed and kind in harmless
-            if not is_repeated and not has_log(event.text("allocation"), since_s, event.t + LOG_DELAY_S):
+            if not is_repeated and not has_log(log_gaps, event.text("allocation"), since_s, event.t + LOG_DELAY_S):
                 return f"{self._describe(event)}, and its log of that time is missing"
             if any(map(_MAYBE_HANDLED_ERROR.search, self._lines_before(event, since_s))):
                 return f"{self._describe(event)}, and it had logged an error that it may have handled"
@@ -495,7 +518,7 @@ class MemberExits:
                 )
         return ""
 
-    def _may_complete(self, allocation: str, job: dict[str, Any], container: dict[str, Any]) -> bool:
+    def _may_complete(self, allocation: str, job: Job, container: Container) -> bool:
         if container in job.get("initContainers", ()):
             return container.get("restartPolicy") != "Always"
         if job.get("kind") == "batch":
@@ -521,7 +544,7 @@ class MemberExits:
             subject = f"the container {container} of {subject}"
         if sign := self._children.signs.get(event):
             if sign.line:
-                what = f"a line that matches {hide(sign.pattern)!r}" if sign.pattern else "the crash of a process"
+                what = f"a line that matches {sign.pattern!r}" if sign.pattern else "the crash of a process"
                 return f"{subject} logged {what} at {event.t - self._start.t:.1f} s"
             subject = f"a child process of {subject}"
         how = "an unknown status" if status.get("code") is None else f"code {status['code']}"
@@ -556,6 +579,13 @@ class MemberExits:
         return [text for text in texts if not text.startswith(prefixes)]
 
 
+def has_log(gaps: LogGaps, allocation: str, since_s: float, until_s: float) -> bool:
+    """Return whether the trace has all that an allocation logged between two Unix times."""
+    return allocation in gaps and not any(
+        start_s <= until_s and since_s <= end_s for start_s, end_s in gaps[allocation]
+    )
+
+
 def _error_of(fault: FaultInterval) -> re.Pattern[str]:
     """Return what programs log when they notice a fault on their volumes."""
     if fault.node_effect.disk_full:
@@ -569,14 +599,14 @@ def _delays_probes(fault: FaultInterval) -> bool:
     return fault.suspends or effect.disk_hung or effect.sync_latency_ms > 0 or fault.action.fail_write
 
 
-def _other_containers(job: dict[str, Any]) -> tuple[dict[str, Any], ...]:
+def _other_containers(job: Job) -> tuple[Container, ...]:
     return (*job.get("initContainers", ()), *job.get("containers", ()))
 
 
-def _container_named(job: dict[str, Any], name: str) -> dict[str, Any]:
+def _container_named(job: Job, name: str) -> Container:
     """Return a container's specification. The job itself specifies its main container."""
     return next((container for container in _other_containers(job) if container["name"] == name), job)
 
 
-def _limits(container: dict[str, Any]) -> dict[str, Any]:
+def _limits(container: Container) -> dict[str, Any]:
     return dict(container.get("resources", {}).get("limits", {}))

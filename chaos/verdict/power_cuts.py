@@ -1,33 +1,39 @@
-"""Name the files that a power cut damaged, when the system did not recover from it."""
+"""Name the files that a power cut damaged, when the system crashed or did not recover."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 from msgspec.structs import replace
 
 from chaos.faults.proof import Proof
+from chaos.redaction import hide
 from chaos.trace.members import member_name
-from chaos.verdict.claims import RECOVERED, Claim
+from chaos.verdict.claims import Claim
 
 FILES_SHOWN: Final = 8
 
+Damage = tuple[str, str, str]
+"""A member, one of its files, and what happened to that file."""
 
-def with_damaged_files(claim: Claim, proofs: Iterable[Proof]) -> Claim:
-    """Add the damage to a failed `recovered`. Any other claim is returned as it is."""
-    if claim.name != RECOVERED or claim.status == "held":
-        return claim
-    damage = [
-        (member_name(allocation), file, change)
+
+def damaged_files(proofs: Iterable[Proof]) -> tuple[Damage, ...]:
+    """Return the damage of these faults, the latest first."""
+    return tuple(
+        (member_name(allocation), hide(file), change)
         for proof in reversed(list(proofs))
         for allocation, files in proof.damaged_files.items()
         for file, change in files.items()
-    ]
-    if not damage:
+    )
+
+
+def with_damaged_files(claim: Claim, damage: Sequence[Damage]) -> Claim:
+    """Add the damage to a claim, unless that held."""
+    if not damage or claim.status == "held":
         return claim
 
-    def rank(entry: tuple[str, str, str]) -> tuple[bool, bool]:
+    def rank(entry: Damage) -> tuple[bool, bool]:
         # The summary quotes the last output of the member that is down, which often names the file.
         member, file, _ = entry
         return member != claim.member, file.rpartition("/")[2] not in claim.summary

@@ -401,7 +401,7 @@ def spread(results: Sequence[RunResult]) -> dict[str, dict[str, float]]:
     """Return the minimum, median and maximum of each metric, over the complete runs that measured it."""
     spreads: dict[str, dict[str, float]] = {}
     for name in dict.fromkeys(name for result in results for name in result.metrics):
-        measured = (result.metrics.get(name) for result in results if not result.interrupted)
+        measured = (result.metrics.get(name) for result in results if not result.why_cut_short)
         values = [value for value in measured if value is not None]
         if values:
             spreads[name] = {"min": min(values), "median": statistics.median(values), "max": max(values)}

@@ -35,6 +35,12 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     def time(self) -> float:
         return self._instant.now_s
 
+    def run_in_executor(self, executor: Any, func: Any, *args: Any) -> asyncio.Future[Any]:
+        """Call the function at once. Virtual time would race ahead of a thread."""
+        future = self.create_future()
+        future.set_result(func(*args))
+        return future
+
 
 def run_virtually(main: Coroutine[Any, Any, T]) -> T:
     """Run `main` to completion in virtual time."""

@@ -27,9 +27,10 @@ from chaos.trace.members import system_run
 from chaos.trace.observed import BRIEF_MS, notable_faults, observed_faults
 from chaos.trace.outages import Outage, outages
 from chaos.trace.sentence import duration, elapsed, join_names, join_some, pluralise
-from chaos.trace.writes import Write, measured_writes, percentile_ms
+from chaos.trace.writes import Write, load_note, measured_writes, percentile_ms
 from chaos.verdict.causes import LeaderLoss, leader_losses, leaders, stall_before, timeout_growths
 from chaos.verdict.stalls import meanwhile
+from cluster.trace_codes import NoteCode
 
 ITEMS_MAX = 3
 FAULT_NAMES_MAX = 12
@@ -82,6 +83,7 @@ def headlines(
         return [Headline(label, text) for label, text in lines.items() if text]
     is_durable = any(finding.ok for finding in findings if finding.name == "no-acknowledged-placement-lost")
     lines = {
+        "Run": _early_end(trace, run or system_run(trace, run)),
         "Faults": _faults(trace, since_s),
         "Observed": _observed(trace, since_s),
         "Users": describe_requests(requests) if requests else "",
@@ -106,6 +108,11 @@ def headlines(
         parts = (own["Leadership"] if has_news else "", disruption(trace, since_s), host_safety)
         own = {HOST: " ".join(filter(None, parts))}
     return [Headline(label, text) for label, text in (lines | own).items() if text]
+
+
+def _early_end(trace: Trace, run: str) -> str:
+    started, ended = load_note(trace, run, NoteCode.LOAD_STARTED), load_note(trace, run, NoteCode.CUT_SHORT)
+    return f"After {elapsed(started, ended)}, {ended.text('text')}." if started and ended else ""
 
 
 def _faults(trace: Trace, since_s: float) -> str:

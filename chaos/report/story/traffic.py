@@ -20,7 +20,9 @@ from chaos.trace.packets.coverage import first_between
 from chaos.trace.packets.links import Links, Silence, links_of
 from chaos.trace.packets.model import Packet, Traffic
 from chaos.trace.sentence import Sentence, TimedSentence, bursts, duration, join_names, join_some, pluralise
+from chaos.trace.writes import load_note
 from cluster.faults.effects import Pair
+from cluster.trace_codes import NoteCode
 
 SILENT_TOGETHER_US = 2_000_000
 RESUMED_TOGETHER_US = 500_000
@@ -46,6 +48,9 @@ def traffic_story(trace: Trace, run: str) -> list[TimedSentence]:
     narration = _gaps(links.traffic, since_us, until_us)
     narration += _limited([_silence(trace, run, group) for group in groups], "silent links")
     narration += _limited(_connections(failures, faults, _late_refusals(links.traffic)), "refused or reset connections")
+    if load_note(trace, run, NoteCode.CUT_SHORT) and (stopped := load_note(trace, run, NoteCode.LOAD_STOPPED)):
+        # Nothing was observed after the heals of an early end.
+        faults = [fault for fault in faults if fault.intervals[-1].until_s < stopped.t]
     for fault in faults:
         narration += _after_heal(trace, links, fault, min(until_us, links.traffic.info.until_us))
     return narration

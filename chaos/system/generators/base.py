@@ -134,9 +134,9 @@ class Generator(Operations):
         """See `Operations.place`."""
         return [Process(allocation, self.probed) for allocation in allocations]
 
-    def excuse_violation(self, options: Options) -> str:
-        """Say why the history's violation of the model may not be the system's fault, or return ""."""
-        return ""
+    def alternative(self) -> tuple[Options, str] | None:
+        """Return other options that the user may have meant, and the excuse for a history that fits only those."""
+        return None
 
     def is_write(self, completion: Op) -> bool:
         """Return whether an operation tried to store data."""

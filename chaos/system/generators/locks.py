@@ -11,7 +11,6 @@ from msgspec.structs import replace
 
 from chaos.errors import ScenarioInvalid
 from chaos.faults.parameters import parse_seconds
-from chaos.history.check import check_history
 from chaos.history.models.base import Options
 from chaos.system.connections import Outcome
 from chaos.system.generators.base import Generator
@@ -208,9 +207,6 @@ class LockGenerator(Generator):
         has_paused = any(proof.is_pause for proof in self.pool.pauses.proofs())
         return "without a `use`, a pause cannot test fencing; add one to [clients]" if has_paused else ""
 
-    def excuse_violation(self, options: Options) -> str:
+    def alternative(self) -> tuple[Options, str] | None:
         """If the scenario does not say whether a closed connection frees the lock, both readings must fail."""
-        if not self._may_be_ephemeral:
-            return ""
-        if_ephemeral = check_history(self.pool.history, self._clients.model, replace(options, ephemeral=True))
-        return "" if if_ephemeral.ok is False else MAYBE_EPHEMERAL
+        return (replace(self._clients.options, ephemeral=True), MAYBE_EPHEMERAL) if self._may_be_ephemeral else None

@@ -19,7 +19,11 @@ def print_result(result: RunResult, *, verbose: bool) -> None:
     """Print one run. Without `verbose`, the claims that held fold into one line, and the metrics are left out."""
     waived = ", ".join(claim.name for claim in result.claims if claim.waived)
     print(f"{result.scenario}: {result.verdict}" + (f" (waived: {waived})" if waived else ""))
-    _print_claims(result, result.unmet_claims)
+    # After an early end, most claims are undecided for one reason, and would bury the violation.
+    folded = [claim for claim in result.claims if claim.is_cut_short and result.ended_by and not verbose]
+    _print_claims(result, [claim for claim in result.unmet_claims if not (folded and claim.is_cut_short)])
+    if folded:
+        _print_line(f"{pluralise(len(folded), 'claim')} could not be decided, because the run ended early.")
     if result.conclusion:
         _print_line(result.conclusion)
     for label, text in result.summary.items():

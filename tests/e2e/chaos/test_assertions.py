@@ -111,7 +111,9 @@ def test_python_sdk(tmp_path, mode):
     assert (verdict, balanced["status"]) == STATUS_BY_MODE[mode], claims
     assert "(/scripts/db.py:8)" in balanced["summary"]
     assert balanced["evidence"] == ['{"sum": "<b>7"}'] * (mode == "bug")
-    assert claims["unreachable: stopped"]["status"] == "held"
+    stopped = claims["unreachable: stopped"]
+    assert stopped["status"] == ("undecided" if stopped["is_cut_short"] else "held")
+    assert stopped["summary"].startswith("never")
     assert "always: balanced" in (tmp_path / "run" / "junit.xml").read_text()
 
 

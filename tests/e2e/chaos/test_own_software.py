@@ -302,6 +302,7 @@ def test_system_without_clients_must_stay_up(cluster, tmp_path):
         cluster = {replicas = 1, agents = 1}
         system = {files = ["jobs.yaml"], ready = "test -e /disk/started", timeout = "8s"}
         at = [{t = "0s", fault = "kill", target = "job:*", for = "300ms"}]
+        expect.waive = ["no-crash"]  # or the first crash would end the run
     """)
     result = cluster.json("chaos", "run", str(tmp_path / "alone.toml"), "--out", str(tmp_path / "run"), code=1)
     claims = {claim["name"]: claim for claim in result["claims"]}

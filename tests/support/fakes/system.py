@@ -6,7 +6,11 @@ import asyncio
 import contextlib
 import json
 from collections import defaultdict
+from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
+from agents.faults.assertions.records import AssertionReport
+from agents.faults.protocol import CrashReport, DiskProof, ExperimentReport, MemberVolumes
 from chaos.backends.link_matrix import LinkMatrix
 from chaos.backends.protocols import (
     Allocation,
@@ -16,6 +20,7 @@ from chaos.backends.protocols import (
     NoResponse,
     NotSent,
 )
+from chaos.errors import ChaosError
 from chaos.scenario.interruption import Interruption
 from chaos.verdict.stalls import now_s
 from scheduler.model.responses.jobs import JobDetail, JobList, JobWriteResponse
@@ -58,7 +63,7 @@ class Cluster:
         self.start_s = 0
         self.log = [{"stream": "stdout", "text": "hello", "t": 1.0}]
         self.only_logger = ""
-        self.on_heal = lambda: None
+        self.on_start = self.on_heal = lambda: None
 
     @property
     def is_healed(self):
@@ -258,3 +263,69 @@ class Broker(Cluster):
             visible_s[message] = now_s() + 30
             return UNKNOWN if self.killed else Completed(0, message.encode(), b"")
         return EMPTY
+
+
+class AdminCluster(Cluster):
+    """Also runs the commands of steps, which are written as ``NAME SECONDS CODE``. `on_end` is called with the name."""
+
+    def __init__(self, hook=lambda allocation, operation: None, on_end=lambda name: None):
+        super().__init__(hook)
+        self.on_end = on_end
+        self.started = []
+
+    @contextlib.asynccontextmanager
+    async def open(self, allocation, command, env=None):
+        if allocation in self.killed:
+            raise NotSent("not running")
+        name, seconds, code = command[-1].split()
+        self.started.append(name)
+        lines, end_s = [b"\n"], now_s() + float(seconds)
+
+        async def readline():
+            if lines:
+                return lines.pop()
+            while now_s() < end_s and allocation not in self.killed:  # noqa: ASYNC110
+                await asyncio.sleep(0.01)
+            program.code = 137 if allocation in self.killed else int(code)
+            self.on_end(name)
+            return b""
+
+        program = SimpleNamespace(code=None, stderr=b"x" * 60_000 + b"\x1b done", readline=readline)
+        yield program
+
+
+def command_step(command, target="job:db/1", **fields):
+    fields = {"t": "50ms", "fault": "command", "target": target, "run": command, "timeout": "3s", **fields}
+    return "[[at]]\n" + "".join(f'{name.rstrip("_")} = "{value}"\n' for name, value in fields.items())
+
+
+class ClusterWithDisks(Cluster):
+    proof = DiskProof("/data/log lost 1 of 2 bytes")
+    report = ExperimentReport(dict.fromkeys(IDS, MemberVolumes(True)))
+    nodes = ("a1",)
+    begin_experiment = end_experiment = end_capture = AsyncMock()
+    read_capture = AsyncMock(side_effect=ChaosError("no capture"))
+    read_assertions = AsyncMock(return_value=AssertionReport())
+
+    crashes, crash_gap, crash_reports = (), "", 0
+
+    async def read_crashes(self, node, namespace):
+        report = CrashReport(self.crash_reports, self.crashes, self.crash_gap)
+        self.crashes, self.crash_reports = (), self.crash_reports + 1
+        return report
+
+    async def read_experiment(self, node, namespace, *, sync):
+        return self.report
+
+    async def impair_disks(self, fault, disks):
+        self.targets = disks.allocations
+        await self.hold(fault, disks.allocations, disks.effect, None)
+
+    async def heal(self, fault):
+        await super().heal(fault)
+        return Evidence(disks=dict.fromkeys(self.targets, self.proof))
+
+
+def log_lines(cluster, logged, ago_s=0, **fields):
+    line = {"stream": "stderr", "t": 1000 + now_s() - ago_s, **fields}
+    cluster.log = [*cluster.log, *(line | {"text": text} for text in logged.split("\n"))]

@@ -11,16 +11,24 @@ import pytest
 from chaos.backends.protocols import (
     LiveBackend,
 )
+from chaos.scenario.early_end import ViolationWatch
 from chaos.scenario.runner import Run, evaluate_run
 from chaos.scenario.schema import parse_scenario
 from chaos.system import experiment, recent_crashes
 from chaos.trace.reader import TraceTail, read_trace
 from chaos.verdict.stalls import now_s
+from cluster.runtime.trees import remove_tree
 from cluster.telemetry.trace import file_tracer
 from tests.support.fakes.system import (
     REGISTER,
 )
 from tests.support.virtual_loop import run_virtually
+
+
+@pytest.fixture
+def without_early_end(monkeypatch):
+    """A function after whose call each run goes on to its end."""
+    return lambda: monkeypatch.setattr(ViolationWatch, "wait", lambda _: asyncio.Event().wait())
 
 
 @pytest.fixture
@@ -32,6 +40,8 @@ def run(tmp_path, monkeypatch):
         cluster, table=REGISTER, rest="", *, per="job:db", seed=0, system="", stall=0, duration="400ms", driver=None
     ):
         cluster.task = asyncio.current_task()
+        cluster.on_start()
+        remove_tree(tmp_path / "trace", ignore_errors=True)
         text = f"""
             name = "own"
             seed = {seed}

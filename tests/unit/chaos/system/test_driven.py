@@ -144,3 +144,10 @@ def test_members_are_selected_by_selector_or_address_and_only_in_the_system(run)
     assert run(Cluster(), "", driver=script).verdict == "pass"
     values = [response["value"] for response in script.responses[1:]]
     assert values == [["job:db/0", "job:db/1"], ["job:db/1"], None, None]
+
+
+def test_crash_does_not_end_a_run_whose_tests_still_need_the_system(run):
+    cluster, driver = Cluster(), Script(KILL, HEAL, *[{"do": "select", "selector": "job:db"}] * 100, PASSED)
+    cluster.crash_after_heal(0.1)
+    result = run(cluster, driver=driver)
+    assert (result.failed, result.ended_by, driver.requests) == (("no-crash",), "", [])

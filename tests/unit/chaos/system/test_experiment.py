@@ -11,16 +11,13 @@ from collections import defaultdict
 from functools import partial
 from pathlib import Path
 from random import Random
-from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
 
-from agents.faults.assertions.records import AssertionReport
 from agents.faults.protocol import (
     ChildCrash,
-    CrashReport,
     DiskProof,
     ExperimentReport,
     LeasedFault,
@@ -77,51 +74,21 @@ from tests.support.fakes.system import (
     REGISTER,
     SET,
     UNKNOWN,
+    AdminCluster,
     Broker,
     Cluster,
+    ClusterWithDisks,
     Program,
     Services,
     always,
     claim_of,
+    command_step,
+    log_lines,
     once,
 )
 from tests.support.sandboxer_driver import CALLER, Driver
 
 PROGRAM = 'model = "register"\nprogram = "client"'
-
-
-class AdminCluster(Cluster):
-    """Also runs the commands of steps, which are written as ``NAME SECONDS CODE``. `on_end` is called with the name."""
-
-    def __init__(self, hook=lambda allocation, operation: None, on_end=lambda name: None):
-        super().__init__(hook)
-        self.on_end = on_end
-        self.started = []
-
-    @contextlib.asynccontextmanager
-    async def open(self, allocation, command, env=None):
-        if allocation in self.killed:
-            raise NotSent("not running")
-        name, seconds, code = command[-1].split()
-        self.started.append(name)
-        lines, end_s = [b"\n"], now_s() + float(seconds)
-
-        async def readline():
-            if lines:
-                return lines.pop()
-            while now_s() < end_s and allocation not in self.killed:  # noqa: ASYNC110
-                await asyncio.sleep(0.01)
-            program.code = 137 if allocation in self.killed else int(code)
-            self.on_end(name)
-            return b""
-
-        program = SimpleNamespace(code=None, stderr=b"x" * 60_000 + b"\x1b done", readline=readline)
-        yield program
-
-
-def command_step(command, target="job:db/1", **fields):
-    fields = {"t": "50ms", "fault": "command", "target": target, "run": command, "timeout": "3s", **fields}
-    return "[[at]]\n" + "".join(f'{name.rstrip("_")} = "{value}"\n' for name, value in fields.items())
 
 
 def test_instant_command_is_exercised_and_its_bounded_output_is_recorded(run, tmp_path):
@@ -173,7 +140,7 @@ def test_exit_long_after_its_command_must_be_the_end_of_a_clean_shutdown(run, co
 def test_removed_member_without_its_last_log_may_only_repeat_an_exit(run, monkeypatch, codes, verdict):
     def exit_twice(_):
         read_until_s = 1000 + now_s() + 1
-        monkeypatch.setattr(experiment.LogCollector, "is_complete", lambda *arguments: arguments[-1] < read_until_s)
+        monkeypatch.setattr(experiment.LogCollector, "gaps", lambda _: {id: [(read_until_s, 1e9)] for id in IDS})
         for delay_s, code in zip((0, 2), codes, strict=True):
             asyncio.get_running_loop().call_later(delay_s, partial(cluster.trace_exit, reason="exited", code=code))
 
@@ -380,7 +347,8 @@ def test_history_has_a_limit(run, monkeypatch):
 
 
 @pytest.mark.parametrize("table", [SET, LOG])
-def test_lost_writes_are_not_availability(run, tmp_path, table):
+def test_lost_writes_are_not_availability(run, tmp_path, table, without_early_end):
+    without_early_end()  # the log's gap is a violation long before the final reads
     cluster = after_heal("append", EMPTY, until_s=2)
     result = run(cluster, table, KILL, duration="3s")
     assert result.metrics["client_availability_pct"] < 80
@@ -627,7 +595,8 @@ def test_stall_excuses_only_a_miss_that_it_explains(run, stall, until_s, verdict
     assert (result.verdict, "stalled for" in "".join(result.reasons)) == (verdict, verdict == "unknown")
 
 
-def test_stall_never_excuses_lost_data_or_a_crash(run):
+def test_stall_never_excuses_lost_data_or_a_crash(run, without_early_end):
+    without_early_end()
     result = run(exiting(Cluster(once("append", EMPTY)), reason="exited", code=3), SET, KILL, stall=0.95)
     assert result.failed == ("no-lost-elements", "no-crash")
     assert claim_of(result, "no-crash").evidence[0] == "log: hello"
@@ -642,38 +611,6 @@ def test_exit_caused_by_skerry_is_not_blamed_on_the_system(run, reason):
 @pytest.mark.parametrize("operation", ["append", "all", "ready"])
 def test_lost_connection_to_a_client_is_not_the_systems_fault(run, operation):
     assert run(after_heal(operation, NoResponse("disconnected")), SET, KILL).verdict == "unknown"
-
-
-class ClusterWithDisks(Cluster):
-    proof = DiskProof("/data/log lost 1 of 2 bytes")
-    report = ExperimentReport(dict.fromkeys(IDS, MemberVolumes(True)))
-    nodes = ("a1",)
-    begin_experiment = end_experiment = end_capture = AsyncMock()
-    read_capture = AsyncMock(side_effect=ChaosError("no capture"))
-    read_assertions = AsyncMock(return_value=AssertionReport())
-
-    crashes, crash_gap, crash_reports = (), "", 0
-
-    async def read_crashes(self, node, namespace):
-        report = CrashReport(self.crash_reports, self.crashes, self.crash_gap)
-        self.crashes, self.crash_reports = (), self.crash_reports + 1
-        return report
-
-    async def read_experiment(self, node, namespace, *, sync):
-        return self.report
-
-    async def impair_disks(self, fault, disks):
-        self.targets = disks.allocations
-        await self.hold(fault, disks.allocations, disks.effect, None)
-
-    async def heal(self, fault):
-        await super().heal(fault)
-        return Evidence(disks=dict.fromkeys(self.targets, self.proof))
-
-
-def log_lines(cluster, logged, ago_s=0, **fields):
-    line = {"stream": "stderr", "t": 1000 + now_s() - ago_s, **fields}
-    cluster.log = [*cluster.log, *(line | {"text": text} for text in logged.split("\n"))]
 
 
 def log_and_exit(cluster, logged, signal):

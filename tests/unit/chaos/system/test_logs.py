@@ -9,6 +9,7 @@ import pytest
 from chaos.backends.protocols import ApiResponse
 from chaos.cluster_status import StatusReader
 from chaos.system import logs
+from chaos.verdict.exits import has_log
 from tests.support.fakes.responses import document_of
 from tests.support.virtual_loop import run_virtually
 
@@ -60,8 +61,8 @@ def collect(cluster, later_attempts=(), faults_s=()):
 def test_attempts_are_read_before_the_cluster_forgets_them():
     texts, collector = collect(Cluster([0]), [[at] for at in range(1, 12)])
     assert texts == [str(at) for at in range(12)]
-    assert collector.is_complete("run/db.0", 0, 12)
-    assert not collector.is_complete("run/db.1", 0, 12)
+    assert has_log(collector.gaps(), "run/db.0", 0, 12)
+    assert not has_log(collector.gaps(), "run/db.1", 0, 12)
 
 
 def test_limit_keeps_the_lines_around_exits_and_faults_and_counts_the_others(monkeypatch):
@@ -72,8 +73,8 @@ def test_limit_keeps_the_lines_around_exits_and_faults_and_counts_the_others(mon
     kept = [*range(10), *range(990, 1010), *range(1490, 1510), *range(1990, 2010), *range(2990, 3000)]
     assert [int(text) for text in texts if text.isdigit()] == kept
     assert re.findall(r"(\d+) lines did not fit", " ".join(texts)) == ["980", "480", "480", "980"]
-    assert collector.is_complete("run/db.0", 990, 1009)
-    assert not collector.is_complete("run/db.0", 989, 1009)
+    assert has_log(collector.gaps(), "run/db.0", 990, 1009)
+    assert not has_log(collector.gaps(), "run/db.0", 989, 1009)
 
 
 @pytest.mark.parametrize(
@@ -89,7 +90,7 @@ def test_lines_that_cannot_be_read_are_marked(attempts, trouble, expected):
     vars(cluster).update(trouble)
     texts, collector = collect(cluster)
     assert re.fullmatch(expected, " ".join(texts))
-    assert not collector.is_complete("run/db.0", 1, 3)
+    assert not has_log(collector.gaps(), "run/db.0", 1, 3)
 
 
 def test_recent_line_of_one_stream_does_not_hide_the_unread_lines_of_the_other(monkeypatch):
@@ -101,5 +102,5 @@ def test_recent_line_of_one_stream_does_not_hide_the_unread_lines_of_the_other(m
 
     monkeypatch.setattr(logs, "PAGES_MAX", 1)
     _, collector = collect(Flooding(range(1000)))
-    assert collector.is_complete("run/db.0", 0, 40)
-    assert not collector.is_complete("run/db.0", 100, 200)
+    assert has_log(collector.gaps(), "run/db.0", 0, 40)
+    assert not has_log(collector.gaps(), "run/db.0", 100, 200)

@@ -195,3 +195,11 @@ def test_search_that_missed_a_command_is_inconclusive():
     state = SearchState(scenario="s", options=options, trials=1, passed=1, test_commands={PARALLEL: 3, FINALLY: 0})
     assert state.outcome == "inconclusive"
     assert FINALLY in summarize(state)[1]
+
+
+def test_failed_driver_ends_the_run_without_the_checks(run_suite):
+    cluster = SuiteCluster({PARALLEL: {"code": 1}, ANYTIME: ENDLESS, FINALLY: ENDLESS})
+    result = run_suite(cluster, duration="60s")
+    assert (result.failed, result.ended_by, cluster.running) == ((PARALLEL,), PARALLEL, [])
+    assert not any(FINALLY in running for running in cluster.starts)
+    assert claim_of(result, "suite").is_cut_short
