@@ -20,6 +20,7 @@ from tempfile import TemporaryDirectory
 
 import msgspec
 
+from benchmarks.calibration.program.safety import stale_reads
 from benchmarks.calibration.program.witness import MARKER
 from benchmarks.calibration.variants import Variant, write_scenario
 from chaos.verdict.claims import NO_CRASH
@@ -119,7 +120,7 @@ def run_variant(variant: Variant, cluster: CliCluster, directory: Path) -> Outco
         verdict=result["verdict"],
         reasons=result.get("reasons", []),
         failed=result.get("failed", []),
-        damage=[line[line.index(MARKER) :] for line in lines if MARKER in line],
+        damage=[line[line.index(MARKER) :] for line in lines if MARKER in line] + stale_reads(lines),
         elapsed_s=round(time.monotonic() - started_s, 1),
         after_crash_s=round(ended_unix_s - failures[NO_CRASH]["at_s"], 1) if NO_CRASH in failures else None,
     )

@@ -3,7 +3,7 @@
 import os
 
 from .store import DATA, PRIMARY, WRITES, Entry, GossipStore, Message, Session, entry_of, fail, info, ok
-from .witness import Witness
+from .witness import FACT, MARKER, Witness
 
 
 class UnflushedJournal(Witness):
@@ -125,33 +125,38 @@ class ColdKeyMissingAtBackup(Witness):
 class StaleReads(Witness):
     """A backup serves reads from its own copy while it is cut off."""
 
-    last_local_read: tuple[str, list[int], float] | None = None
+    # The run may end before the backup can ask the primary what it has missed. So both log what `stale_reads` needs.
 
     def respond(self, request: Message, session: Session) -> Message:
         if request["f"] != "read" or not self.is_cut_off:
             return super().respond(request, session)
         with self.lock:
             # The harness invoked this read after it had the session's previous answer.
-            local_read = request["key"], self.values(request["key"]), session.answered_s
+            local_read = f"read {request['key']} {len(self.values(request['key']))} {session.answered_s}"
             return self.execute(request) | {"local_read": local_read}
 
     def on_received(self, request: Message, response: Message) -> None:
         super().on_received(request, response)
-        self.last_local_read = response.get("local_read", self.last_local_read)
+        with self.lock:
+            if "local_read" in response:
+                print(FACT + response["local_read"], flush=True)
+            elif self.index == PRIMARY and request["f"] in WRITES and response["type"] == "ok":
+                key, value = entry_of(request)
+                position = self.values(key).index(value)
+                print(f"{FACT}acknowledged {key} {position} {self.acknowledged_s[key, value]}", flush=True)
 
-    def sync(self, peer: int) -> None:
-        super().sync(peer)
-        if self.last_local_read is None or self.reported:
-            return
-        read_key, known, invoked_after_s = self.last_local_read
-        missed = [
-            value
-            for (key, value), acknowledged_s in self.call(PRIMARY, {"f": "receipts"})["value"]
-            if key == read_key and value not in known and acknowledged_s < invoked_after_s
-        ]
+
+def stale_reads(lines: list[str]) -> list[str]:
+    """Return the damage that the logs of all members of `StaleReads` prove together."""
+    facts = [line.removeprefix(FACT).split() for line in lines if line.startswith(FACT)]
+    writes = [(key, int(position), float(at_s)) for kind, key, position, at_s in facts if kind == "acknowledged"]
+    for kind, read_key, known, invoked_after_s in facts:
+        earlier = [position for key, position, at_s in writes if key == read_key and at_s < float(invoked_after_s)]
+        missed = sum(position >= int(known) for position in earlier)
         # The first missed write may be concurrent with the one that the read returned.
-        if len(missed) >= 2:
-            self.report(f"a read of {read_key} missed {missed}")
+        if kind == "read" and missed >= 2:
+            return [f"{MARKER}a read of {read_key} missed {missed} writes"]
+    return []
 
 
 class SplitBrain(Witness):

@@ -4,9 +4,11 @@ import os
 import time
 from typing import NoReturn
 
-from .store import PRIMARY, WRITES, Entry, Journal, Message, Store, entry_of, ok
+from .store import PRIMARY, WRITES, Entry, Journal, Message, Store, entry_of
 
 MARKER = "BUG: "
+FACT = "fact: "
+"""Starts a line that proves damage only together with the lines of other members."""
 
 
 class Witness(Store):
@@ -49,12 +51,6 @@ class Witness(Store):
             with self.lock:
                 self.receipts.append(entry_of(request))
                 self.acknowledged_s[entry_of(request)] = time.time()
-
-    def execute(self, request: Message) -> Message:
-        if request["f"] == "receipts":
-            with self.lock:
-                return ok(list(self.acknowledged_s.items()))
-        return super().execute(request)
 
     def acknowledged(self) -> list[Entry]:
         """Return the writes that local clients saw succeed, oldest first."""

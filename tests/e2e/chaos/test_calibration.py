@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.root, pytest.mark.netns]
 LOAD_NS = 4e9
 IN_CI = (
     "recovery-replays-twice",
-    "crash-on-rejoin",
+    "crash-in-long-load",
     "half-of-writes-fail",
     "long-replay",
     "slow-gossip",
@@ -30,6 +30,7 @@ IN_CI = (
     "one-shard-forgets",
     "counts-twice",
 )
+IN_GATE = ("queue-duplicates", "counts-twice", "crash-in-long-load")
 
 
 @pytest.fixture(scope="module")
@@ -46,7 +47,7 @@ def clusters(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Iterator[CliC
         yield rotation
 
 
-@pytest.mark.parametrize("name", sample(VARIANTS, IN_CI, in_gate=("queue-duplicates", "counts-twice")))
+@pytest.mark.parametrize("name", sample(VARIANTS, IN_CI, in_gate=IN_GATE))
 def test_verdict_matches_the_ground_truth(name: str, clusters: Iterator[CliCluster], tmp_path: Path) -> None:
     outcome = run_variant(VARIANTS[name], next(clusters), tmp_path)
     assert outcome.score == Score.RIGHT, str(outcome)
@@ -58,6 +59,9 @@ def test_verdict_matches_the_ground_truth(name: str, clusters: Iterator[CliClust
         adds = [op for op in history if op["f"] == "add" and op["type"] != "invoke" and 0 <= op["time"] < LOAD_NS]
         acknowledged_pct = 100 * sum(op["type"] == "ok" for op in adds) // len(adds)
         assert metrics["client_availability_pct"] < acknowledged_pct
+    if name in ("crash-in-long-load", "long-crash-loop"):
+        assert (result["ended_by"], result["interrupted"]) == ("no-crash", False)
+        assert "ended early" in (tmp_path / "run" / "report.html").read_text()
     if name == "long-replay":
         assert result["slowest_member"] == "store.2"
         assert metrics["client_recovery_ms"] == metrics["client_recovery_ms.store.2"]

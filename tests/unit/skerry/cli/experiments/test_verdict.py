@@ -59,3 +59,17 @@ def test_verbose_lists_every_claim_and_metric(capsys):
     lines = printed(capsys, verbose=True)
     assert sum(line.startswith("held  point-") for line in lines) == len(HELD)
     assert {"acked = 9", "trace: run/trace", "Skerry: 41 invariants held."} <= set(lines)
+
+
+def test_early_end_folds_only_the_claims_that_it_left_undecided(capsys):
+    claims = (
+        Claim("no-crash", "safety", "violated", "db.0 exited"),
+        Claim("linearizable", "safety", "held", "no anomaly").cut_short("it ended"),
+        Claim("healed", "validity", "undecided", "not healed"),
+    )
+    assert [" ".join(line.split()) for line in printed(capsys, *claims, ended_by="no-crash")[1:4]] == [
+        "violated no-crash: db.0 exited",
+        "undecided healed: not healed",
+        "1 claim could not be decided, because the run ended early.",
+    ]
+    assert "no anomaly; but it ended" in str(printed(capsys, *claims, ended_by="no-crash", verbose=True))
