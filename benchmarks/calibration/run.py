@@ -49,7 +49,7 @@ class Outcome(msgspec.Struct, frozen=True):
     """One run of a variant.
 
     Attributes:
-        verdict: None if the run wrote no result.
+        verdict: None if the run wrote no result, or if ``skerry chaos judge`` gives another one.
         damage: The store's ``BUG:`` lines.
         after_crash_s: The time from the first crash that violated `no-crash` until the command had exited.
     """
@@ -107,11 +107,14 @@ def run_variant(variant: Variant, cluster: CliCluster, directory: Path) -> Outco
             subprocess.run(command, stdout=console, stderr=console, env=cluster.environment, timeout=RUN_TIMEOUT_S)  # noqa: S603
         except subprocess.TimeoutExpired:
             print(f"the run did not end within {RUN_TIMEOUT_S} s", file=console)
-    ended_unix_s = time.time()
+    ended_unix_s, elapsed_s = time.time(), time.monotonic() - started_s
     try:
         result = json.loads((run_directory / "result.json").read_bytes())
     except FileNotFoundError:
         result = {"verdict": None, "reasons": console_path.read_text().splitlines()[-3:]}
+    else:
+        if difference := _judge_again(run_directory, result):
+            result |= {"verdict": None, "reasons": [difference]}
     lines = [line for log in sorted(run_directory.glob("output/*.log")) for line in log.read_text().splitlines()]
     failures = {claim["name"]: claim for claim in result.get("claims", []) if claim["name"] in result["failed"]}
     return Outcome(
@@ -121,9 +124,18 @@ def run_variant(variant: Variant, cluster: CliCluster, directory: Path) -> Outco
         reasons=result.get("reasons", []),
         failed=result.get("failed", []),
         damage=[line[line.index(MARKER) :] for line in lines if MARKER in line] + stale_reads(lines),
-        elapsed_s=round(time.monotonic() - started_s, 1),
+        elapsed_s=round(elapsed_s, 1),
         after_crash_s=round(ended_unix_s - failures[NO_CRASH]["at_s"], 1) if NO_CRASH in failures else None,
     )
+
+
+def _judge_again(run_directory: Path, saved: dict[str, object]) -> str:
+    """Describe how a new judgement of a run differs from its saved result, or return ""."""
+    command = [sys.executable, "-m", "skerry", "chaos", "judge", str(run_directory), "-o", "json"]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=RUN_TIMEOUT_S)  # noqa: S603
+    again = json.loads(done.stdout or "{}")
+    changed = [field for field in saved if again.get(field) != saved[field]]
+    return f"judging it again changed {', '.join(changed)}: {done.stderr.strip()}" if changed else ""
 
 
 def run_bench(

@@ -11,6 +11,8 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable
 from typing import Final
 
+from msgspec import Struct
+
 from agents.faults.protocol import DiskProof
 from chaos.backends.link_matrix import is_allocation
 from chaos.backends.protocols import Allocation, Evidence, Workloads, failed_starts
@@ -26,7 +28,23 @@ from cluster.faults.effects import DNS, LinkEffect, NodeEvidence, Pair
 
 LINES_MAX: Final = 12
 NO_SYNC: Final = "no sync was called (plain and O_DSYNC writes and asynchronous I/O are not affected)"
+NO_PACKET: Final = "no packet was counted there"
 NO_WRITE: Final = "it had no recent write to lose, so the cut was a plain kill; cut the power while it writes"
+
+
+class Cut(Struct, frozen=True):
+    """The part of a `Proof` that concerns its control links, if it has any.
+
+    Attributes:
+        needs_traffic: Only traffic on these links can prove the fault.
+        unproven_targets: The targets for which nothing was counted between workloads.
+    """
+
+    description: str
+    phases: tuple[str, ...]
+    control_links: tuple[Pair, ...]
+    needs_traffic: bool
+    unproven_targets: tuple[str, ...]
 
 
 class Proof:
@@ -188,13 +206,20 @@ class Proof:
         idle = (part for part in selection.targets.values() if self._proven.isdisjoint(part))
         return sorted({name for part in idle for name in part} & selection.healthy)
 
-    def describe_idle(self, nodes: set[str]) -> str:
-        """Return a note on the targets among `nodes`, whose control links met no traffic, or ""."""
+    @property
+    def cut(self) -> Cut:
+        """What `idle_cuts` needs to know."""
         targets = self._fault.nodes if len(self._fault.groups) == 1 else ()
-        return self._not_proven_for(sorted(nodes.intersection(targets) - self._proven))
+        return Cut(
+            description=self.description,
+            phases=tuple(sorted(self.phases)),
+            control_links=self.control_links,
+            needs_traffic=not self.touched and not self._fault.may_be_idle,
+            unproven_targets=tuple(sorted(set(targets) - self._proven)),
+        )
 
     def _not_proven_for(self, targets: list[str]) -> str:
-        cause = "no packet was counted there" if self._fault.effect else "no process was running there"
+        cause = NO_PACKET if self._fault.effect else "no process was running there"
         if self._fault.definition.on_syncs:
             cause = NO_SYNC
         if any(proof.is_idle for allocation, proof in self._disks.items() if allocation in targets):
@@ -340,7 +365,7 @@ class Proof:
         return f"{self.description} was not in place throughout for the workloads of {nodes}" if nodes else ""
 
 
-def idle_cuts(trace: Trace, proofs: Iterable[Proof]) -> tuple[list[str], list[str]]:
+def idle_cuts(trace: Trace, cuts: Iterable[Cut]) -> tuple[list[str], list[str]]:
     """Describe the cuts and losses that met no traffic, neither on their control links nor between workloads.
 
     Only Skerry's proxy and the netns backend count what arrives at such a link. A fault without counters is not judged.
@@ -353,20 +378,20 @@ def idle_cuts(trace: Trace, proofs: Iterable[Proof]) -> tuple[list[str], list[st
     problems: list[str] = []
     notes: list[str] = []
     replicas = set(trace.voters)
-    for proof in proofs:
-        counted = [(link, size) for phase in proof.phases for link, size in arrived[phase].items()]
+    for cut in cuts:
+        counted = [(link, size) for phase in cut.phases for link, size in arrived[phase].items()]
         busy_nodes = {node for link, size in counted if size for node in link}
         idle_nodes = {node for link, _ in counted for node in link} - busy_nodes
-        if counted and not busy_nodes and not proof.touched and not proof.fault.may_be_idle:
-            cuts_only_agents = not any(replicas.issuperset(link) for link in proof.control_links)
-            spared_replicas = replicas.difference(*proof.control_links)
-            text = f"{proof.description} touched nothing: no traffic was sent on its links"
+        if counted and not busy_nodes and cut.needs_traffic:
+            cuts_only_agents = not any(replicas.issuperset(link) for link in cut.control_links)
+            spared_replicas = replicas.difference(*cut.control_links)
+            text = f"{cut.description} touched nothing: no traffic was sent on its links"
             if cuts_only_agents and spared_replicas:
                 notes.append(text)
             else:
                 problems.append(text)
-        elif note := proof.describe_idle(idle_nodes):
-            notes.append(note)
+        elif idle_targets := sorted(idle_nodes.intersection(cut.unproven_targets)):
+            notes.append(f"{cut.description} is not proven for {list_names(idle_targets)}: {NO_PACKET}")
     return problems, notes
 
 

@@ -131,6 +131,19 @@ def read_history(path: Path, model: str) -> list[Op]:
     raise HistoryInvalid(f"{path}:{line}: {problem[:200]}", hint="see the formats in docs/guides/histories.md")
 
 
+def read_own_history(path: Path) -> list[Op]:
+    """Read `CLIENTS_FILE` exactly as it was written, whatever its model. Raises HistoryInvalid."""
+    hint = "copy the whole directory of the run"
+    if not path.is_file():  # opening a FIFO would block
+        raise HistoryInvalid(f"there is no file {path}", hint=hint)
+    try:
+        ops = msgspec.json.Decoder(Op).decode_lines(_read_text(path))
+        _check_depth([[op.key, op.value] for op in ops], -1)
+    except (msgspec.MsgspecError, RecursionError) as error:
+        raise HistoryInvalid(f"{path} is damaged: {str(error) or 'values are nested too deeply'}", hint=hint) from None
+    return ops
+
+
 def _read_text(path: Path) -> str:
     """Return the decompressed text. The read is bounded, because a small gzip file can expand to any size."""
     try:

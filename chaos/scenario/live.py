@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from random import Random
@@ -44,6 +44,7 @@ async def run_scenario(
     has_past: bool = True,
     interruption: Interruption | None = None,
     driver: Driver | None = None,
+    notes: Sequence[str] = (),
 ) -> RunResult:
     """Run a scenario and return its result. All faults are healed on exit, even after cancellation.
 
@@ -52,11 +53,12 @@ async def run_scenario(
         cluster: A running cluster whose links pass through the chaos proxy.
         seed: Overrides the scenario's seed.
         say: Called with each line of progress output.
-        out: A directory for the history and the logs of the scenario's system.
+        out: A directory for the evidence, and for the history and the logs of the scenario's system.
         own_trace: A directory for the run's own part of the trace. Without it, the cluster's whole trace is checked.
         has_past: See `RunTrace`.
         interruption: Ends the experiment early. The evidence so far is still written and judged.
         driver: See `Run`.
+        notes: Remarks on the cluster, for the result.
 
     Raises:
         Interrupted: The interruption came before there was any evidence.
@@ -71,6 +73,7 @@ async def run_scenario(
     try:
         async with open_backend(cluster, scenario=scenario.name, seed=chosen) as backend:
             run = Run(replace(scenario, seed=chosen), backend, id, Random(f"scenario:{chosen}"), say, driver)  # noqa: S311
+            run.notes += notes
             with run.stalls.measuring():
                 await run.execute(interruption)
     except Exception as error:
@@ -83,7 +86,7 @@ async def run_scenario(
         directory = own_trace or cluster.trace
         trace = await asyncio.to_thread(read_trace, directory)
         reveal_in(event.raw for event in trace)
-        return await asyncio.to_thread(evaluate_run, scenario, trace, run, str(directory))
+        return await asyncio.to_thread(evaluate_run, run, trace, str(directory), out)
 
 
 async def _keep_evidence(

@@ -7,6 +7,7 @@ runs/20260102T030405-minority-leader-seed2/
     report.html     the report
     history.*       with a ``[system]``: the clients' history, and in ``output/`` the allocations' logs
     traffic.pcapng  with a ``[system]``: the packets between its members
+    evidence.json   what else the verdict rests on; see `RunEvidence`
     junit.xml       the verdict, for CI
     result.json     the `RunResult`; written last, so it exists only for finished runs
 ```
@@ -203,10 +204,12 @@ def publish_results(files: Iterable[Path], runs: Path, label: str, *, is_private
 
 def read_result(directory: Path) -> RunResult | None:
     """Return the result in a run directory, or None if it has no readable one."""
+    if not (directory / RESULT_FILE).is_file():  # opening a FIFO would block
+        return None
     try:
         with (directory / RESULT_FILE).open("rb") as file:
             return msgspec.json.decode(file.read(RESULT_BYTES_MAX), type=RunResult)
-    except (OSError, msgspec.MsgspecError):
+    except (OSError, ValueError, RecursionError, msgspec.MsgspecError):
         return None
 
 

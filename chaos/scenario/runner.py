@@ -1,4 +1,4 @@
-"""Run a scenario and decide its verdict.
+"""Run a scenario, and gather the evidence for its verdict.
 
 A run waits for a healthy cluster, applies the load and the faults, heals, waits for recovery and checks the trace.
 Faults are always healed, even if the run fails or is cancelled.
@@ -10,61 +10,46 @@ import asyncio
 import contextlib
 import copy
 from collections.abc import Awaitable, Callable, Mapping
+from pathlib import Path
 from random import Random
 
-from msgspec.structs import replace
-
-from chaos.backends.leases import BY_HAND, EXPIRED
 from chaos.backends.protocols import Backend, LiveBackend, failed_starts
-from chaos.checkers.runner import check_trace
 from chaos.cluster_status import StatusReader, until
 from chaos.errors import FaultUnsupported, ResponseInvalid, SelectorUnresolved
-from chaos.faults.descriptions import described_faults
 from chaos.faults.engine import Engine
-from chaos.faults.proof import Proof, idle_cuts
+from chaos.faults.proof import Proof
 from chaos.faults.selectors import Roles, job_selectors, needs_leader, resolve_groups
-from chaos.history.jepsen import Verdict
 from chaos.params import shown_values
 from chaos.progress import Detail, as_details
-from chaos.scenario.client_metrics import CLIENT_RECOVERY, client_recoveries, with_recovery
+from chaos.redaction import is_hiding
 from chaos.scenario.driven import DrivenTest
 from chaos.scenario.driver_protocol import Driver
 from chaos.scenario.early_end import ViolationWatch
-from chaos.scenario.expectations import INVARIANTS, budget_claim, invariant_claims, stall_behind_elections
+from chaos.scenario.evidence import CheckOutcome, FaultEvidence, RunEvidence, write_evidence
 from chaos.scenario.forced_stop import killing_if_interrupted
 from chaos.scenario.http_load import HttpLoadGenerator
 from chaos.scenario.interruption import Interrupted, Interruption
+from chaos.scenario.judgement import judge_run
 from chaos.scenario.load import LoadGenerator
-from chaos.scenario.metrics import metrics, recovery, sides, sometimes, system_sometimes
 from chaos.scenario.purge import purge_jobs
-from chaos.scenario.recovery import Recovery
 from chaos.scenario.results import RunResult
-from chaos.scenario.schema import ClusterSize, Scenario, fault_schedule, parse_seconds
+from chaos.scenario.schema import ClusterSize, Expect, Scenario, fault_schedule, parse_seconds
 from chaos.system.experiment import SystemExperiment, SystemScenario
 from chaos.system.images import prefetch
-from chaos.system.judgement import judge_system
 from chaos.system.waiting import announcing_wait
-from chaos.trace.clock import never_started
 from chaos.trace.events import Trace
-from chaos.trace.faults import RESTART, fault_intervals
 from chaos.trace.sentence import pluralise
-from chaos.trace.writes import load_note
-from chaos.verdict.assertions import is_waived
 from chaos.verdict.claims import (
+    CHECK,
     EXERCISED,
-    HARNESS,
     HEALED,
     INTERRUPTED,
-    UNDISTURBED,
     Claim,
     unreached_claims,
-    validity_claim,
     why_cut_short,
 )
-from chaos.verdict.foreign_faults import active_fault, foreign_fault, observed_fault
-from chaos.verdict.moments import with_moment
+from chaos.verdict.foreign_faults import active_fault
 from chaos.verdict.stalls import Deadline, StallMeter, now_s
-from chaos.verdict.steps import failed_step, steps_claim
 from cluster.errors import SkerryError
 from cluster.trace_codes import NoteCode
 from scheduler.jobspec.images import image_requests
@@ -143,6 +128,7 @@ class Run:
         self._scenario = scenario
         self._say = say
         self._api = backend.api
+        self._backend_name = backend.name
         self._live = backend if isinstance(backend, LiveBackend) else None
         self._status = StatusReader(backend.api)
         self._duration_s = parse_seconds(scenario.duration, "duration")
@@ -187,17 +173,6 @@ class Run:
         self._has_settled = False
 
     @property
-    def why_cut_short(self) -> str:
-        """Why the experiment did not reach its end, or ""."""
-        return why_cut_short(self.ended_by, is_interrupted=self.is_interrupted)
-
-    @property
-    def is_load_cut_short(self) -> bool:
-        """Whether the experiment ended before the last request of the load."""
-        have_clients_ended = self.system is None or self.system.has_load_ended
-        return bool(self.why_cut_short) and not (self._has_settled and have_clients_ended)
-
-    @property
     def proofs(self) -> list[Proof]:
         """What each of the faults touched."""
         return list(self._engine.proofs.values())
@@ -213,11 +188,6 @@ class Run:
             jobs.append(self._http.job)
         return {self.id, *(job.partition("/")[0] for job in jobs)}
 
-    @property
-    def injected(self) -> dict[str, str]:
-        """The description of each fault that began, by its ID."""
-        return {id: proof.description for id, proof in self._engine.proofs.items()}
-
     async def execute(self, interruption: Interruption | None = None) -> None:
         """Execute the scenario until its end, a proven violation or an interruption. `evaluate_run` then judges it."""
         ending = Interruption()  # the caller's own would also end its later runs
@@ -229,9 +199,62 @@ class Run:
             if not self.ended_by:
                 self.is_interrupted = True
                 self.unknowns.insert(0, INTERRUPTED)
-            why, decided = self.why_cut_short, {claim.name for claim in self.claims}
+            why = why_cut_short(self.ended_by, is_interrupted=self.is_interrupted)
+            decided = {claim.name for claim in self.claims}
             self.claims += [claim.cut_short(why) for name, claim in self._eventually.items() if name not in decided]
             self.claims += unreached_claims(self._scenario.expect.eventually, self.claims, why)
+
+    def evidence(self, trace: Trace) -> RunEvidence:
+        """Return what the finished run has observed."""
+        scenario, system, expect = self._scenario, self.system, self._scenario.expect
+        has_load_ended = self._has_settled and (system is None or system.has_load_ended)
+        unchecked = CheckOutcome(Claim(CHECK, "safety", "undecided", "the run ended before its check"))
+        return RunEvidence(
+            run=self.id,
+            scenario=scenario.name,
+            lesson=scenario.lesson,
+            backend=self._backend_name,
+            seed=scenario.seed,
+            params=shown_values(scenario.params),
+            settings=scenario.settings,
+            breaks=tuple(scenario.breaks),
+            expect=Expect(always=expect.always, sometimes=expect.sometimes, budget=expect.budget, waive=expect.waive),
+            has_load=bool(scenario.load.per_second),
+            has_secrets=is_hiding(),
+            interrupted=self.is_interrupted,
+            ended_by=self.ended_by,
+            is_load_cut_short=bool(self.is_interrupted or self.ended_by) and not has_load_ended,
+            load_s=self.load_s,
+            stalls=self.stalls.samples,
+            claims=tuple(self.claims),
+            unknowns=tuple(self.unknowns),
+            notes=tuple(self.notes),
+            faults=self._fault_evidence(trace),
+            system=system.evidence() if system else None,
+            differences=system.differences if system else (),
+            test_commands=system.suite.coverage() if system and system.suite else {},
+            syncs=system.triggers.syncs if system else {},
+            test=self.test.claim(trace) if self.test else None,
+            check=None if expect.check is None else unchecked,
+        )
+
+    def _fault_evidence(self, trace: Trace) -> FaultEvidence:
+        system, proofs = self.system, self.proofs
+        summary = "each fault that began took effect" + (
+            ", and met client operations" if self._scenario.clients else ""
+        )
+        exercised = Claim(EXERCISED, "validity", "held", summary)
+        return FaultEvidence(
+            injected={id: proof.description for id, proof in self._engine.proofs.items()},
+            unproven=tuple(self.unproven),
+            unmet=tuple(system.unexercised(proofs) if system else ()),
+            exercised=system.with_exercise(exercised, proofs, trace) if system and proofs else exercised,
+            cuts=tuple(proof.cut for proof in proofs),
+            full_disks=tuple(system.full_disks(proofs) if system else ()),
+            unstarted=next(filter(None, (failed_starts(proof.down) for proof in proofs)), ""),
+            lost_agent=system.lost_agent if system else "",
+            foreign=self.disturbance,
+        )
 
     async def _note_invalid_response(self, step: Awaitable[None]) -> None:
         """Await a step. A response that does not decode ends only that step, and makes the run inconclusive."""
@@ -571,184 +594,9 @@ def _resolve_sides(selectors: Mapping[str, str], roles: Roles, rng: Random) -> d
     return found
 
 
-def ended_early(trace: Trace, run: str) -> list[str]:
-    """Describe the faults of a run that were not healed by the run itself, and so did not last as planned."""
-    causes = {
-        EXPIRED: "its lease expired, because the harness stalled or got no response",
-        BY_HAND: "another client healed it",
-        RESTART: "the proxy or supervisor that applied it was restarted",
-    }
-    heals = (fault.heal for fault in trace.derive(fault_intervals) if fault.heal)
-    return [
-        f"the {heal.text('kind')} of {heal.text('target')} ended early: {causes[heal.text('by')]}"
-        for heal in heals
-        if heal.text("id").startswith(f"{run}-") and heal.text("by") in causes
-    ]
-
-
-def evaluate_run(scenario: Scenario, trace: Trace, run: Run, where: str) -> RunResult:
-    """Compute the result of a finished run. `where` is the location of its trace.
-
-    The verdict follows from claims: the defaults, those decided during the run, and the scenario's ``[expect]``. A
-    violation with a cause outside the tested system is *excused*, which makes it undecided but never a pass.
-    """
-    expect = scenario.expect
-    checked = check_trace(trace)
-    reached = _coverage(scenario, trace, run)
-
-    # The possible excuses. Each is a description, or "".
-    stall = run.stalls.describe_if_severe(*run.load_s)
-    unhealed = _unhealed_fault(run)
-    foreign = run.disturbance or foreign_fault(trace, run.id)
-    disturbance = foreign or observed_fault(trace, run.id)  # which may be a stall of the machine, so a pass stands
-
-    history, defaults = _judge_system(trace, run, stall=stall, unhealed=unhealed, disturbance=disturbance)
-    if foreign:
-        defaults.append(Claim(UNDISTURBED, "validity", "undecided", foreign))
-    idle, idle_by_design = idle_cuts(trace, run.proofs)
-    if run.proofs or run.unproven:
-        exercised = _exercised_claim(scenario, trace, run, idle)
-        # A test that found a bug was not weak, and a fault that the run cut short need not be made longer.
-        has_found_bug = bool(run.ended_by) or (history is not None and history.ok is False)
-        defaults.append(replace(exercised, warnings=()) if has_found_bug else exercised)
-    if steps := steps_claim(trace, run.id):
-        defaults.append(steps)
-    if run.is_load_cut_short:
-        defaults = [claim.cut_short(run.why_cut_short) if claim.kind == "validity" else claim for claim in defaults]
-    claims = [replace(claim, waived=is_waived(claim.name, expect.waive)) for claim in defaults]
-
-    # With clients, `linearizable` is about their register, and not about Skerry's own API.
-    required = set(expect.always) - set(scenario.clients.claims if scenario.clients else ())
-    claims += [*run.claims, *invariant_claims(checked, required, stall)]
-    if never_started(trace, run.id):  # what held on an idle cluster says nothing about the experiment
-        claims = [claim for claim in claims if claim.name != INVARIANTS]
-    if run.test is not None:
-        claims.insert(0, run.test.claim(trace).excused(disturbance))
-    measured = metrics(trace, run.id, history)
-    recoveries = {"recovery_ms": recovery(trace, run.id), **client_recoveries(trace, run.id, history)}
-    claims += _budget_claims(scenario, trace, run, measured, recoveries, disturbance)
-    for name in expect.sometimes:
-        problems = [] if reached.get(name) else [f"the run never reached: {name}"]
-        claim = validity_claim(name, "the run reached this", problems)
-        claims.append(claim.cut_short(run.why_cut_short) if problems else claim)
-    claims.append(validity_claim(HARNESS, "Skerry was able to run the scenario", run.unknowns))
-    # Liveness is promised only once all faults have ended, whereas safety must hold regardless.
-    claims = [claim.excused(unhealed or disturbance) if claim.kind == "liveness" else claim for claim in claims]
-    claims = [
-        with_moment(claim, trace, run.id, checked.invariants, is_budget=claim.name in expect.budget) for claim in claims
-    ]
-
-    if not scenario.load.per_second:  # without load, Skerry's own figures would only be a list of zeros
-        measured = {
-            name: value for name, value in measured.items() if name.startswith("client_") or name in expect.budget
-        }
-    started, ended = load_note(trace, run.id, NoteCode.LOAD_STARTED), load_note(trace, run.id, NoteCode.LOAD_STOPPED)
-    if started is not None:
-        # The first violation leads the report, and one from before the scenario cannot tell what its faults did.
-        invariants = {finding.name for finding in checked.invariants}
-        claims.sort(key=lambda claim: claim.name in invariants and claim.at_s is not None and claim.at_s < started.t)
-    # A search shrinks toward the first violation. A repeat of this run may end before any of the others.
-    claims.sort(key=lambda claim: claim.name != run.ended_by)
-    result = RunResult(
-        scenario=scenario.name,
-        verdict="unknown",  # `with_claims` sets the verdict and the reasons
-        reasons=(),
-        invariants=checked.invariants,
-        sometimes=reached,
-        metrics=measured,
-        trace=where,
-        run=run.id,
-        lesson=scenario.lesson,
-        started_s=None if started is None else started.t,
-        ended_s=None if ended is None else ended.t,
-        sides=sides(trace, run.id),
-        budget=expect.budget,
-        params=shown_values(scenario.params),
-        settings=scenario.settings,
-        breaks=scenario.breaks,
-        history=history,
-        has_system=run.system is not None,
-        interrupted=run.is_interrupted,
-        ended_by=run.ended_by,
-        injected=run.injected,
-        test_commands=run.system.suite.coverage() if run.system and run.system.suite else {},
-        syncs=run.system.triggers.syncs if run.system else {},
-        notes=tuple(dict.fromkeys([*run.notes, *idle_by_design])),
-        differences=run.system.differences if run.system else (),
-    ).with_claims(claims)
-    return with_recovery(result, recoveries.get(CLIENT_RECOVERY))
-
-
-def _coverage(scenario: Scenario, trace: Trace, run: Run) -> dict[str, bool]:
-    """Return which `sometimes` conditions the run reached. Some names apply both to Skerry and to a system."""
-    by_skerry = sometimes(trace, run.id)
-    if run.system is None:
-        return by_skerry
-    by_system = system_sometimes(trace, run.id)
-    if scenario.load.per_second:  # the scenario tests Skerry too, so the shared names keep their meaning
-        return by_system | by_skerry
-    expected = {name: by_skerry[name] for name in scenario.expect.sometimes if name in by_skerry}
-    return expected | {name: is_met or by_skerry.get(name, False) for name, is_met in by_system.items()}
-
-
-def _unhealed_fault(run: Run) -> str:
-    """Describe a fault that the harness could not heal, or an agent that stayed dead. Otherwise return ""."""
-    for claim in run.claims:
-        if claim.name == HEALED:  # this claim exists only if healing failed
-            return f"a fault was {claim.summary}"
-    return run.system.lost_agent if run.system else ""
-
-
-def _judge_system(
-    trace: Trace, run: Run, *, stall: str, unhealed: str, disturbance: str
-) -> tuple[Verdict | None, list[Claim]]:
-    """Return the verdict on the history of the run's ``[system]``, if it has one, and the claims about it."""
-    if run.system is None:
-        return None, []
-    unstarted = next(filter(None, (failed_starts(proof.down) for proof in run.proofs)), "")
-    system = run.system.evidence()
-    history, claims = judge_system(
-        system, run.system.history, trace, run.id, stall=stall, unhealed=unhealed or unstarted
-    )
-    if why := run.why_cut_short:
-        # A finished wait stays decided, but the rest of the run could still have shown a crash or an anomaly.
-        claims = [claim.cut_short(why) if claim.kind == "safety" else claim for claim in claims]
-        claims += unreached_claims(system.awaited, claims, why)
-        if history is not None and history.ok is not False:
-            history = replace(history, ok=None, summary=claims[0].summary)
-    # Another client's fault may be one that the system was never meant to survive.
-    if disturbance and history is not None and history.ok is False:
-        history = replace(history, ok=None, lost=())
-    return history, [claim.excused(disturbance) for claim in claims]
-
-
-def _exercised_claim(scenario: Scenario, trace: Trace, run: Run, idle: list[str]) -> Claim:
-    """Claim that the faults took effect, without which a pass proves nothing. `idle` describes cuts without traffic."""
-    unexercised = run.system.unexercised(run.proofs, trace) if run.system else []
-    own = (fault for fault in trace.derive(described_faults) if fault.began.text("id").startswith(f"{run.id}-"))
-    failed = [f"{fault.name} failed to apply" for fault in own if fault.intervals[0].is_incomplete]
-    problems = [*run.unproven, *ended_early(trace, run.id), *idle, *unexercised, *failed]
-    summary = "each fault that began took effect" + (", and met client operations" if scenario.clients else "")
-    claim = validity_claim(EXERCISED, summary, problems)
-    return run.system.with_exercise(claim, run.proofs, trace) if run.system else claim
-
-
-def _budget_claims(
-    scenario: Scenario,
-    trace: Trace,
-    run: Run,
-    measured: Mapping[str, int | None],
-    recoveries: Mapping[str, Recovery | None],
-    disturbance: str,
-) -> list[Claim]:
-    claims = []
-    for name, limit in scenario.expect.budget.items():
-        budget = budget_claim(name, limit, measured.get(name), recoveries.get(name), run.stalls, run.load_s)
-        if name == "elections":
-            budget = budget.excused(stall_behind_elections(trace, run.id, limit, run.stalls, run.load_s[0]))
-        if run.is_load_cut_short:
-            # A count only grows. Rates, percentiles and outages are distorted by the requests that were cancelled.
-            is_count = budget.kind == "safety" or name == "elections"
-            budget = budget.cut_short(run.why_cut_short).excused("" if is_count else run.why_cut_short)
-        claims.append(budget.excused(disturbance or failed_step(trace, run.id)))
-    return claims
+def evaluate_run(run: Run, trace: Trace, where: str, out: Path | None = None) -> RunResult:
+    """Judge a finished run, whose trace is in `where`. Save its evidence in the run directory `out`."""
+    evidence = run.evidence(trace)
+    if out is not None:
+        write_evidence(out, evidence)
+    return judge_run(evidence, trace, run.system.history if run.system else [], where)

@@ -6,6 +6,8 @@ from pathlib import Path
 from random import Random
 from typing import Final
 
+from msgspec.structs import replace
+
 from chaos.scenario.interruption import Interruption
 from chaos.scenario.results import RunResult
 from chaos.scenario.runner import Progress, Run, evaluate_run, no_progress
@@ -30,7 +32,7 @@ from chaos.simulation.profile import (
 )
 from chaos.simulation.recording import Recording
 from chaos.simulation.world import ProcessHost, World
-from chaos.trace.events import trace_of
+from chaos.trace.reader import read_trace
 from chaos.verdict.claims import Claim
 from cluster.config.settings import AgentSection, LeaseSection, RaftSection
 
@@ -44,6 +46,7 @@ def run_scenario(
     *,
     seed: int | None = None,
     out: Path,
+    evidence: Path | None = None,
     transport: Transport = "direct",
     say: Progress = no_progress,
     interruption: Interruption | None = None,
@@ -55,6 +58,7 @@ def run_scenario(
         scenario: A validated scenario.
         seed: Overrides the scenario's own seed.
         out: The directory for the trace.
+        evidence: The directory for the rest of the evidence.
         transport: The simulated transport.
         say: Called with each line of progress.
         interruption: Ends the experiment early.
@@ -84,7 +88,7 @@ def run_scenario(
                     witness.watch(cluster, api)
                 backend = sim_backend(cluster, api, tracer, scenario.at)
                 rng = Random(f"scenario:{chosen}")  # noqa: S311  deterministic on purpose
-                run = Run(scenario, backend, f"c{tracer.incarnation}", rng, say)
+                run = Run(replace(scenario, seed=chosen), backend, f"c{tracer.incarnation}", rng, say)
                 runs.append(run)
                 cluster.start()
                 await run.execute(interruption)
@@ -103,7 +107,8 @@ def run_scenario(
         ]
         runs[0].claims[:0] = crashes  # first, as the likely cause of any other failure
     recording.write(out)
-    return evaluate_run(scenario, trace_of(recording.records_by_process), runs[0], str(out))
+    # The files round the times, and a later judgement has only them.
+    return evaluate_run(runs[0], read_trace(out), str(out), evidence)
 
 
 def scenario_profile(scenario: Scenario, seed: int, transport: Transport) -> Profile:

@@ -64,7 +64,7 @@ from chaos.verdict.assertions import SCOPE_NOTE
 from chaos.verdict.claims import CONVERGED, RECOVERED, Claim
 from chaos.verdict.crash_evidence import CrashEvidence
 from chaos.verdict.exits import Job
-from chaos.verdict.full_disks import UNNOTICED, has_other_cause, has_target_reacted, have_operations_failed
+from chaos.verdict.full_disks import FullDisk, has_other_cause
 from chaos.verdict.power_cuts import damaged_files
 from chaos.verdict.progress import ProgressDeadline, RecoveryDeadline
 from chaos.verdict.stalls import Deadline, StallMeter, now_s
@@ -704,16 +704,28 @@ class SystemExperiment:
             self._say(self.unknowns[-1])  # a run that crashes prints no verdict
         await self._disks.unregister()
 
-    def unexercised(self, proofs: Collection[Proof], trace: Trace) -> list[str]:
-        """Describe the faults that no client operation met, and the full disks that refused no write."""
+    def unexercised(self, proofs: Collection[Proof]) -> list[str]:
+        """Describe the faults that no client operation met."""
         problems = self.suite.unexercised() if self.suite else []
         for proof in proofs:
             if self._pool is not None and not self._pool.has_exercised(proof):
                 advice = "make it longer, or raise clients.rate"
                 problems.append(f"no client tried an operation during {proof.description}; {advice}")
-            elif proof.fills_volumes and not self._has_noticed_full_disk(proof, proofs, trace):
-                problems.append(f"{proof.description} may have refused no write: {UNNOTICED}")
         return problems
+
+    def full_disks(self, proofs: Collection[Proof]) -> list[FullDisk]:
+        """Return the faults that filled volumes."""
+        time_ns = self._pool.time_ns if self._pool else int  # without clients, there is no history to look at
+        return [
+            FullDisk(
+                description=proof.description,
+                phases=tuple(sorted(proof.phases)),
+                period_ns=(time_ns(proof.began_s), time_ns(proof.healed_s)),
+                has_other_cause=has_other_cause(proof, proofs),
+            )
+            for proof in proofs
+            if proof.fills_volumes
+        ]
 
     def with_exercise(self, claim: Claim, proofs: Collection[Proof], trace: Trace) -> Claim:
         """Add to the claim `exercised` what each fault met."""
@@ -723,15 +735,6 @@ class SystemExperiment:
         images = {job: spec.get("image") for job, spec in self._deployment.jobs.items()}
         exercise = Exercise(self._pool.generator, nodes, images, self._client_only, trace, self._run)
         return exercise.add_to(claim, proofs)
-
-    def _has_noticed_full_disk(self, proof: Proof, proofs: Iterable[Proof], trace: Trace) -> bool:
-        needs_error = has_other_cause(proof, proofs)
-        if has_target_reacted(trace, proof.phases, needs_error=needs_error):
-            return True
-        if self._pool is None:
-            return False
-        since_ns, until_ns = self._pool.time_ns(proof.began_s), self._pool.time_ns(proof.healed_s)
-        return have_operations_failed(self._pool.history, since_ns, until_ns, needs_error=needs_error)
 
     async def catch_up(self) -> bool:
         """Read the logs and the nodes' reports now. Return whether `evidence` then has all that happened before."""

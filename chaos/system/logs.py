@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import math
 import time
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Collection
@@ -36,6 +35,8 @@ READERS_MAX: Final = 8
 LINES_MAX: Final = 20_000
 """For all allocations together."""
 LINE_LENGTH_MAX: Final = 1000
+_FOREVER_S: Final = 1e18
+"""The gaps are saved as JSON, which has no infinity."""
 
 Json = dict[str, Any]
 
@@ -113,7 +114,9 @@ class LogCollector:
         for log, attempts in self._progress.items():
             for omission in _unread(attempts.values()):
                 self._add_unread(log, omission)
-        self._evidence.unread += [Gap(job, 0, math.inf, "no replica returned it") for job in sorted(self.unlisted_jobs)]
+        self._evidence.unread += [
+            Gap(job, 0, _FOREVER_S, "no replica returned it") for job in sorted(self.unlisted_jobs)
+        ]
         self._shorten()
         return self.lines()
 
@@ -263,7 +266,7 @@ async def last_lines(status: StatusReader, allocation: Allocation, count: int) -
 def _unread(attempts: Collection[_Progress]) -> list[Omission]:
     """Return an omission for each attempt that was not read to its end, or that came and went between two polls."""
     ordered = sorted(attempts, key=lambda progress: progress.number)
-    ends_s = [*(progress.placed_s for progress in ordered[1:]), math.inf]
+    ends_s = [*(progress.placed_s for progress in ordered[1:]), _FOREVER_S]
     omissions = []
     next_number, read_until_s = 1, ordered[0].placed_s
     for progress, end_s in zip(ordered, ends_s, strict=True):

@@ -53,6 +53,7 @@ def _trace_files(directory: Path) -> list[Path]:
         raise TraceUnreadable(f"{directory} is not a directory", hint="pass the directory with the *.jsonl files")
     # A run directory keeps its trace in a folder, and may hold a `history.jsonl` beside that.
     files = sorted(directory.glob("trace/*.jsonl")) or sorted(directory.glob("*.jsonl"))
+    files = [file for file in files if not file.is_fifo()]  # opening one would block
     if not files:
         raise TraceUnreadable(f"{directory} holds no trace (*.jsonl)", hint="was tracing enabled for the run?")
     if len(files) > FILES_MAX:

@@ -11,6 +11,8 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import Final
 
+from msgspec import Struct
+
 from chaos.faults.proof import Proof
 from chaos.history.jepsen import Op
 from chaos.redaction import as_evidence
@@ -33,6 +35,25 @@ UNNOTICED: Final = (
     "nothing reported a lack of space, and no exit or failed operation can be put down to this fault alone; "
     "writes can fit into a preallocated file or the last 4 KiB block, so make the fault longer or write more"
 )
+
+
+class FullDisk(Struct, frozen=True):
+    """A fault that filled volumes, with its `Proof.phases` and its period on the history's clock."""
+
+    description: str
+    phases: tuple[str, ...]
+    period_ns: tuple[int, int]
+    has_other_cause: bool
+
+
+def unnoticed(disks: Iterable[FullDisk], trace: Trace, history: Sequence[Op]) -> list[str]:
+    """Describe the faults to which neither a member nor a client reacted."""
+    return [
+        f"{disk.description} may have refused no write: {UNNOTICED}"
+        for disk in disks
+        if not has_target_reacted(trace, set(disk.phases), needs_error=disk.has_other_cause)
+        and not have_operations_failed(history, *disk.period_ns, needs_error=disk.has_other_cause)
+    ]
 
 
 def has_other_cause(proof: Proof, proofs: Iterable[Proof]) -> bool:

@@ -16,7 +16,7 @@ import contextlib
 import math
 import os
 from bisect import bisect_left
-from collections.abc import Awaitable, Iterator
+from collections.abc import Awaitable, Iterator, Sequence
 from itertools import pairwise
 from pathlib import Path
 from typing import ClassVar, Final, Literal, TypeVar
@@ -51,11 +51,16 @@ def now_s() -> float:
 class StallMeter:
     """The stall of the harness's machine over time. Outside `measuring`, as in the simulator, there is none."""
 
-    def __init__(self) -> None:
-        self._times_s: list[float] = []
-        self._totals_s: list[float] = []
+    def __init__(self, samples: Sequence[tuple[float, float]] = ()) -> None:
+        self._times_s = [at_s for at_s, _ in samples]
+        self._totals_s = [total_s for _, total_s in samples]
         self._pressure_s: float | None = None
         self._timer: asyncio.TimerHandle | None = None
+
+    @property
+    def samples(self) -> tuple[tuple[float, float], ...]:
+        """The time of each sample, and the stall until then, in seconds."""
+        return tuple(zip(self._times_s, self._totals_s, strict=True))
 
     @contextlib.contextmanager
     def measuring(self) -> Iterator[None]:

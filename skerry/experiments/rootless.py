@@ -145,4 +145,4 @@ def run(run_on_cluster: Callable[[], RunResult], clean_up: Callable[[], None]) -
         raise Interrupted
     if response.result is None:
         raise RunAborted(response.message, hint=response.hint, code=response.code, outcome=response.outcome)
-    return replace(response.result, notes=(*response.result.notes, NOTE))
+    return response.result

@@ -224,7 +224,9 @@ class Runner:
     def _execute(self, scenario: Scenario, seed: int, directory: Path) -> RunResult:
         traces = directory / TRACE_DIRECTORY
         if self._backend == "sim":
-            return run_scenario(scenario, seed=seed, out=traces, say=self._say, interruption=INTERRUPTION)
+            return run_scenario(
+                scenario, seed=seed, out=traces, evidence=directory, say=self._say, interruption=INTERRUPTION
+            )
         if self._connect is None:
             return self._run_temporary(scenario, seed, directory)
         self._build(scenario, self._home)
@@ -281,7 +283,12 @@ class Runner:
             push_suite_images(jobs, [*built, *self._images], home, self._say)
 
     def _run_live(
-        self, scenario: Scenario, seed: int, connecting: Coroutine[Any, Any, live.Cluster], traces: Path
+        self,
+        scenario: Scenario,
+        seed: int,
+        connecting: Coroutine[Any, Any, live.Cluster],
+        traces: Path,
+        notes: Sequence[str] = (),
     ) -> RunResult:
         async def run() -> RunResult:
             return await run_live(
@@ -294,6 +301,7 @@ class Runner:
                 has_past=self.reuses_cluster,
                 interruption=INTERRUPTION,
                 driver=self.driver,
+                notes=notes,
             )
 
         return asyncio.run(run())
@@ -309,7 +317,7 @@ class Runner:
             if not needs_namespace:
                 return self._run_on_new_cluster(scenario, seed, directory, home)
             return rootless.run(
-                lambda: self._run_on_new_cluster(scenario, seed, directory, home, rootless.SETTINGS),
+                lambda: self._run_on_new_cluster(scenario, seed, directory, home, is_rootless=True),
                 clean_up=lambda: _remove_cluster(home, directory),
             )
         except (DevError, RunAborted) as error:
@@ -318,8 +326,9 @@ class Runner:
             raise
 
     def _run_on_new_cluster(
-        self, scenario: Scenario, seed: int, directory: Path, home: Path, options: Sequence[str] = ()
+        self, scenario: Scenario, seed: int, directory: Path, home: Path, *, is_rootless: bool = False
     ) -> RunResult:
+        options, notes = (rootless.SETTINGS, [rootless.NOTE]) if is_rootless else ((), [])
         arguments = ["--replicas", str(scenario.cluster.replicas), "--agents", str(scenario.cluster.agents), *options]
         arguments += [f"--set={key}={as_text(value)}" for key, value in scenario.settings.items()]
         arguments += [f"--break={name}" for name in scenario.breaks]
@@ -332,7 +341,7 @@ class Runner:
                     info = start_detached(home, [*arguments, "--temporary"], as_details(self._say))
                 push_images(self._images, home, self._say)
                 self._build(scenario, home)
-                return self._run_live(scenario, seed, dev_cluster(info)(home), directory / TRACE_DIRECTORY)
+                return self._run_live(scenario, seed, dev_cluster(info)(home), directory / TRACE_DIRECTORY, notes)
             finally:
                 _keep_logs(home, directory)
 

@@ -55,7 +55,7 @@ from skerry.cli.common import (
 )
 from skerry.cli.experiments.chaos_init import init_scenario
 from skerry.cli.experiments.proxy import proxy
-from skerry.cli.experiments.verdict import print_result
+from skerry.cli.experiments.verdict import EXIT_BY_VERDICT, judge_saved_run, print_result
 from skerry.cli.output import escape_controls, print_json, print_table, progress
 from skerry.cli.paths import OUTPUT_DIRECTORY
 from skerry.client.discovery import DEV_DIRECTORY, read_cluster_info, token_from_environment
@@ -83,7 +83,6 @@ from skerry.experiments.sweep import check_metrics, default_metrics, prepare_swe
 DASHBOARD_RUNS_VARIABLE = "SKERRY_DASHBOARD_RUNS"
 DASHBOARD_FILES = (REPORT_FILE, CAPTURE_FILE, MINIMAL_FILE, STATE_FILE, RESULT_FILE)
 SEED_MAX = (1 << 63) - 1
-EXIT_BY_VERDICT = {"pass": OK, "fail": FAILED, "unknown": UNKNOWN}
 EXIT_BY_OUTCOME = {"nothing-found": OK, "found": FAILED, "fails-without-faults": FAILED, "inconclusive": UNKNOWN}
 RESUME_OPTIONS = ("resume", "trials", "time_limit", "temporary", "address", "token", "chaos_api", "directory", "output")
 """The parameters of `chaos search` that may accompany ``--resume``."""
@@ -957,4 +956,5 @@ def heal(address: str | None, token: str | None, chaos_api: str | None, director
 
 
 chaos.add_command(init_scenario)
+chaos.add_command(judge_saved_run)
 chaos.add_command(proxy)

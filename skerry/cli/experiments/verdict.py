@@ -1,24 +1,62 @@
-"""Print the result of a run: whether it passed, what happened, and where to look next."""
+"""``skerry chaos judge``, and printing a result: whether it passed, what happened, and where to look next."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
 
+import click
+import msgspec
+from msgspec.structs import replace
+
 from chaos.history.wording import COLUMNS, draw_cycles, operation_rows
+from chaos.report.pages.report import run_headlines
 from chaos.report.story.headlines import HOST
-from chaos.scenario.results import RunResult
+from chaos.scenario.judgement import judge_directory
+from chaos.scenario.results import REPORT_FILE, RunResult
 from chaos.trace.reader import CAPTURE_FILE
 from chaos.trace.sentence import pluralise
 from chaos.verdict.claims import Claim
-from skerry.cli.common import print_findings
-from skerry.cli.output import escape_controls, print_table
+from skerry.cli.common import output_option, print_findings, verbose_option
+from skerry.cli.output import escape_controls, print_json, print_table, progress
+from skerry.errors import FAILED, OK, UNKNOWN
+
+EXIT_BY_VERDICT = {"pass": OK, "fail": FAILED, "unknown": UNKNOWN}
+
+
+@click.command("judge")
+@click.argument("directory", type=click.Path(path_type=Path))
+@verbose_option
+@output_option
+def judge_saved_run(directory: Path, verbose: bool, output: str) -> int:
+    """Decide the verdict of the run in DIRECTORY again, without a cluster.
+
+    It applies this version's rules to the saved trace, history and evidence, and says if the verdict differs from the
+    saved one. It changes no file, and does not run the scenario's check again.
+
+    Exit codes: 0 all claims held; 1 one was violated; 6 one could not be decided.
+
+    \b
+    Examples:
+      skerry chaos judge runs/20260102T030405-minority-leader-seed2
+    """
+    result, trace, remarks = judge_directory(directory.absolute())
+    summary = {line.label: line.text for line in run_headlines(trace, result, result.invariants)}
+    report = directory.absolute() / REPORT_FILE
+    result = replace(result, summary=summary, report=str(report) if report.is_file() else "")
+    if output == "json":
+        print_json(msgspec.to_builtins(result))
+    else:
+        print_result(result, verbose=verbose)
+    for remark in remarks:
+        progress(remark)
+    return EXIT_BY_VERDICT[result.verdict]
 
 
 def print_result(result: RunResult, *, verbose: bool) -> None:
     """Print one run. Without `verbose`, the claims that held fold into one line, and the metrics are left out."""
     waived = ", ".join(claim.name for claim in result.claims if claim.waived)
-    print(f"{result.scenario}: {result.verdict}" + (f" (waived: {waived})" if waived else ""))
+    print(escape_controls(f"{result.scenario}: {result.verdict}" + (f" (waived: {waived})" if waived else "")))
     # After an early end, most claims are undecided for one reason, and would bury the violation.
     folded = [claim for claim in result.claims if claim.is_cut_short and result.ended_by and not verbose]
     _print_claims(result, [claim for claim in result.unmet_claims if not (folded and claim.is_cut_short)])
@@ -100,14 +138,14 @@ def _print_metrics(result: RunResult) -> None:
     measured = {name: value for name, value in result.metrics.items() if value is not None}
     for name, value in measured.items():
         if name == "client_recovery_ms":
-            print(f"  {name} = {value} (slowest member: {result.slowest_member})")
+            _print_line(f"{name} = {value} (slowest member: {result.slowest_member})")
         elif "." not in name:
-            print(f"  {name} = {value}")
+            _print_line(f"{name} = {value}")
 
     for side, replicas in result.sides.items():
         of_side = {name.partition(".")[0]: value for name, value in measured.items() if name.endswith(f".{side}")}
         label = side if replicas == (side,) else f"{side} ({', '.join(replicas)})"
-        print(f"  side {label}: {', '.join(f'{name} {value}' for name, value in of_side.items())}")
+        _print_line(f"side {label}: {', '.join(f'{name} {value}' for name, value in of_side.items())}")
 
     clients: dict[str, list[str]] = {}
     for name, value in measured.items():
@@ -115,4 +153,4 @@ def _print_metrics(result: RunResult) -> None:
         if metric.startswith("client_") and allocation:
             clients.setdefault(allocation, []).append(f"{metric.removeprefix('client_')} {value}")
     for allocation, figures in clients.items():
-        print(f"  client {allocation}: {', '.join(figures)}")
+        _print_line(f"client {allocation}: {', '.join(figures)}")

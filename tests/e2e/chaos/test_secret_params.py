@@ -56,5 +56,5 @@ def test_secret_parameters_reach_no_output(tmp_path: Path) -> None:
     assert "made-up" not in printed
     assert (tmp_path / "run/output/app.0.log").read_text() == "login (hidden) (hidden)\n"
     files = [file for file in (tmp_path / "run").rglob("*") if file.is_file()]
-    assert tmp_path / "run/report.html" in files
+    assert {tmp_path / "run/report.html", tmp_path / "run/evidence.json"} <= set(files)
     assert [file for file in files if b"made-up" in file.read_bytes()] == []

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from chaos.scenario.results import RunResult
 from chaos.scenario.runner import Run, evaluate_run
-from chaos.scenario.schema import Scenario, parse_scenario
+from chaos.scenario.schema import parse_scenario
 from chaos.simulation import scenarios
 from chaos.trace.events import Trace
 from chaos.trace.writes import load_note
@@ -45,7 +45,7 @@ def test_election_after_a_short_stall(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    def evaluate_with_stall(scenario: Scenario, trace: Trace, run: Run, out: str) -> RunResult:
+    def evaluate_with_stall(run: Run, trace: Trace, where: str, out: Path | None) -> RunResult:
         started = load_note(trace, run.id, NoteCode.LOAD_STARTED)
         assert started is not None
         ended = next(loss.ended for loss in leader_losses(trace) if loss.ended.t > started.t)
@@ -53,7 +53,7 @@ def test_election_after_a_short_stall(
         until_s = run.load_s[0] + (ended.t - started.t) - earlier_s
         run.stalls.record(until_s - stall_s, 0)
         run.stalls.record(until_s, stall_s)
-        return evaluate_run(scenario, trace, run, out)
+        return evaluate_run(run, trace, where, out)
 
     monkeypatch.setattr(scenarios, "evaluate_run", evaluate_with_stall)
     # A simulation never stalls. Without pre-vote, the returning follower causes an election that no fault explains.

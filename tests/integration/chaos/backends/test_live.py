@@ -21,9 +21,9 @@ from chaos.errors import ProxyRefused, SelectorUnresolved
 from chaos.faults.engine import Engine
 from chaos.faults.steps import ScheduledFault, Step
 from chaos.report.story.summary import explain_trace
+from chaos.scenario.judgement import ended_early
 from chaos.scenario.live import run_scenario
 from chaos.scenario.results import RunResult
-from chaos.scenario.runner import ended_early
 from chaos.scenario.schema import parse_scenario
 from chaos.trace.excerpt.checkpoint import Checkpoint, RunTrace, save_checkpoint
 from chaos.trace.faults import fault_intervals

@@ -259,7 +259,7 @@ async def test_cut_of_a_node_must_meet_some_traffic(on_control_links, between_wo
         trace = trace_of({("client", "x"): records})
         for replicas, counts in ((("n1",), [expected, 0]), (("n1", "n2"), [0, expected])):
             trace.voters = replicas  # an agent that can use n2 need not send anything to n1
-            assert list(map(len, idle_cuts(trace, harness.engine.proofs.values()))) == counts
+            assert list(map(len, idle_cuts(trace, [proof.cut for proof in harness.engine.proofs.values()]))) == counts
 
 
 async def test_cut_of_several_nodes_is_not_proven_for_one_without_traffic():
@@ -270,7 +270,7 @@ async def test_cut_of_several_nodes_is_not_proven_for_one_without_traffic():
     trace = trace_of(
         {("client", "x"): [(1, 0, 1, 1, "fault", fault), (2, 0, 2, 2, "heal", heal | {"traffic": traffic})]}
     )
-    problems, (note,) = idle_cuts(trace, harness.engine.proofs.values())
+    problems, (note,) = idle_cuts(trace, [proof.cut for proof in harness.engine.proofs.values()])
     assert not problems
     assert "not proven for a2:" in note
 

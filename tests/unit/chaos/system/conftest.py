@@ -7,11 +7,16 @@ from random import Random
 from types import SimpleNamespace
 
 import pytest
+from msgspec.json import encode
 
 from chaos.backends.protocols import (
     LiveBackend,
 )
+from chaos.history.formats import CLIENTS_FILE, read_own_history
+from chaos.redaction import is_hiding
 from chaos.scenario.early_end import ViolationWatch
+from chaos.scenario.evidence import read_evidence
+from chaos.scenario.judgement import judge_run
 from chaos.scenario.runner import Run, evaluate_run
 from chaos.scenario.schema import parse_scenario
 from chaos.system import experiment, recent_crashes
@@ -19,6 +24,7 @@ from chaos.trace.reader import TraceTail, read_trace
 from chaos.verdict.stalls import now_s
 from cluster.runtime.trees import remove_tree
 from cluster.telemetry.trace import file_tracer
+from tests.support.budget import SOAK
 from tests.support.fakes.system import (
     REGISTER,
 )
@@ -89,6 +95,12 @@ def run(tmp_path, monkeypatch):
             assert not cluster.programs
             assert not cluster.killed
         execution.system.export(tmp_path)
-        return evaluate_run(scenario, read_trace(tmp_path / "trace"), execution, "")
+        trace = read_trace(tmp_path / "trace")
+        result = evaluate_run(execution, trace, "", tmp_path)
+        # Each run must get the same result from its files. Only a soak run has the time for the long ones.
+        if not is_hiding() and (SOAK or len(trace.events) < 1000):
+            ops = read_own_history(tmp_path / CLIENTS_FILE)
+            assert encode(judge_run(read_evidence(tmp_path), trace, ops, "")) == encode(result)
+        return result
 
     return lambda *arguments, **options: run_virtually(run(*arguments, **options))

@@ -1934,3 +1934,16 @@ def test_system_is_not_blamed_while_the_agent_of_a_member_is_dead(run, is_stale,
     cluster.allocations = allocations
     cluster.on_heal = lambda: setattr(cluster, "hook", always("append", REFUSED))
     assert run(cluster, SET, KILL).verdict == verdict
+
+
+def test_saved_evidence_has_no_secret_and_no_environment(run, tmp_path):
+    (tmp_path / "db.yaml").write_text("name: db\nreplicas: 2\ncommand: [db]\nenv: {KEY: from-the-job-file}")
+    cluster = ClusterWithDisks()
+    cluster.proof = DiskProof("lost", damaged={"/data/swordfish": "became empty"})
+    cluster.on_heal = partial(log_lines, cluster, "key=swordfish")
+    with hiding(["swordfish"]):
+        result = run(cluster, SET, KILL.replace("kill", "power"), system=', crash_patterns = ["swordfish"]')
+    saved = (tmp_path / "evidence.json").read_text()
+    assert (result.failed, json.loads(saved)["has_secrets"]) == (("no-crash",), True)
+    assert "swordfish" not in saved
+    assert "from-the-job-file" not in saved
