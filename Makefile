@@ -130,7 +130,7 @@ catalogue: $(STAMP)
 # An interrupted run resumes; the results are in out/soak/COMMIT/report.txt.
 soak: $(STAMP)
 	@mkdir -p out/soak
-	$(BIN)/python -m tools.soak out/soak/$(COMMIT) $(SIM_SEEDS)
+	$(BIN)/python -m tools.soak out/soak/$(COMMIT) $(SIM_SEEDS) $(SOAK_FLAGS)
 	@$(BIN)/python -m tools.modelcheck -o json > out/soak/exhaustive.json
 	@SKERRY_SOAK=1 SKERRY_SEEDS=$(SEEDS) SKERRY_JOB_EXAMPLES=$(JOB_EXAMPLES) \
 		$(MAKE) --no-print-directory test PYTEST_FLAGS="-o timeout=0 $(PYTEST_FLAGS)"

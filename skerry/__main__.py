@@ -10,7 +10,7 @@ from skerry import startup
 
 def main() -> None:
     """Run the command line and exit with its exit code."""
-    gc.set_threshold(20_000)  # the default of 700 collects too often for commands that build many objects
+    gc.set_threshold(startup.GC_THRESHOLD)
     try:
         if reason := startup.check_environment():
             print(f"skerry: {reason}", file=sys.stderr)

@@ -7,6 +7,8 @@ from importlib.util import find_spec
 from pathlib import Path
 
 PACKAGES = ("raft", "cluster", "scheduler", "agents", "chaos")
+GC_THRESHOLD = 20_000
+"""The default of 700 collects too often for commands that build many objects."""
 
 
 def check_environment() -> str | None:

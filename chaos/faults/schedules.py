@@ -39,6 +39,8 @@ class Timing(Struct, frozen=True, kw_only=True):
     """When random faults may be active, and the timeouts that they should outlast.
 
     Attributes:
+        starts_until_ms: If set, starts are spread evenly up to this time, and a late fault is cut short at `last_ms`.
+            Otherwise a fault starts early enough for its whole length, so few start late.
         grain_ms: All times are multiples of this.
         short_share: The share of faults that are short, whatever their kind.
         overlap_share: The share of faults that last most of the time, whatever their kind.
@@ -48,6 +50,7 @@ class Timing(Struct, frozen=True, kw_only=True):
     last_ms: int
     election_ms: int
     lease_ms: int
+    starts_until_ms: int = 0
     grain_ms: int = 1
     short_share: float = 0
     overlap_share: float = 0
@@ -62,14 +65,18 @@ class Timing(Struct, frozen=True, kw_only=True):
             "lease": (self.lease_ms / 2, 2 * self.lease_ms + 5_000),  # often until the node's work has been replaced
             "most": (0.6 * window_ms, window_ms),
         }
+        lasts_most = share >= 1 - self.overlap_share
         if share < self.short_share:
             drawn_ms = math.exp(rng.uniform(*map(math.log, SHORT_MS))) + 1
         else:
-            low_ms, high_ms = ranges_ms["most" if share >= 1 - self.overlap_share else length]
+            low_ms, high_ms = ranges_ms["most" if lasts_most else length]
             drawn_ms = rng.uniform(min(low_ms, window_ms), min(high_ms, window_ms))
         for_ms = int(drawn_ms) // self.grain_ms * self.grain_ms
-        at_ms = rng.randrange(self.first_ms, self.last_ms - for_ms + 1, self.grain_ms)
-        return {"t": as_duration(at_ms), "for": as_duration(for_ms)}
+        starts_until_ms = self.last_ms - for_ms + 1
+        if self.starts_until_ms:
+            starts_until_ms = min(starts_until_ms, self.starts_until_ms) if lasts_most else self.starts_until_ms
+        at_ms = rng.randrange(self.first_ms, starts_until_ms, self.grain_ms)
+        return {"t": as_duration(at_ms), "for": as_duration(min(for_ms, self.last_ms - at_ms))}
 
 
 class Scope(Struct, frozen=True, kw_only=True):
@@ -149,7 +156,8 @@ class Scope(Struct, frozen=True, kw_only=True):
         if step.undo:
             times = self.timing.draw(rng, "outage")
             return replace(step, t=times["t"], for_=times["for"])
-        at_ms = rng.randrange(self.timing.first_ms, self.timing.last_ms, self.timing.grain_ms)
+        timing = self.timing
+        at_ms = rng.randrange(timing.first_ms, timing.starts_until_ms or timing.last_ms, timing.grain_ms)
         return replace(step, t=as_duration(at_ms), for_=None)
 
     def allows(self, step: Step) -> bool:

@@ -8,6 +8,7 @@ from functools import partial
 from pathlib import Path
 from random import Random
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from chaos.backends.live import Cluster, open_backend
@@ -31,6 +32,20 @@ from chaos.trace.reader import read_trace
 from cluster.errors import SkerryError
 from cluster.runtime.rng import SystemRng
 from cluster.telemetry.trace import new_incarnation
+from scheduler.jobspec.manifest import Bundle
+
+
+class ConvertedSystem(Struct, frozen=True):
+    """The result of `Scenario.bundles` for the run with this ID. Runs on different clusters may share it."""
+
+    run: str
+    bundles: dict[str, Bundle]
+
+
+def new_run_id() -> str:
+    """Return a random ID for a run, which is also the namespace of its system."""
+    # The dashboard hides jobs that are named after a run. The last letter tells them from a user's c20261229-1.
+    return f"c{new_incarnation(SystemRng())[:-1]}f"
 
 
 async def run_scenario(
@@ -45,6 +60,7 @@ async def run_scenario(
     interruption: Interruption | None = None,
     driver: Driver | None = None,
     notes: Sequence[str] = (),
+    converted: ConvertedSystem | None = None,
 ) -> RunResult:
     """Run a scenario and return its result. All faults are healed on exit, even after cancellation.
 
@@ -59,20 +75,21 @@ async def run_scenario(
         interruption: Ends the experiment early. The evidence so far is still written and judged.
         driver: See `Run`.
         notes: Remarks on the cluster, for the result.
+        converted: The scenario's system, if its files have been read already.
 
     Raises:
         Interrupted: The interruption came before there was any evidence.
     """
     chosen = scenario.seed if seed is None else seed
-    # The dashboard hides jobs that are named after a run. The last letter tells them from a user's c20261229-1.
-    id = f"c{new_incarnation(SystemRng())[:-1]}f"
+    id, bundles = (new_run_id(), None) if converted is None else (converted.run, converted.bundles)
     interruption = interruption or Interruption()
     with interruption.cancelling(), announcing_wait(say, "the cluster's earlier trace to be read"):
         run_trace = None if own_trace is None else await _begin_trace(cluster, own_trace, has_past)
     run = None
     try:
         async with open_backend(cluster, scenario=scenario.name, seed=chosen) as backend:
-            run = Run(replace(scenario, seed=chosen), backend, id, Random(f"scenario:{chosen}"), say, driver)  # noqa: S311
+            rng = Random(f"scenario:{chosen}")  # noqa: S311
+            run = Run(replace(scenario, seed=chosen), backend, id, rng, say, driver, bundles)
             run.notes += notes
             with run.stalls.measuring():
                 await run.execute(interruption)

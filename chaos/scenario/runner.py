@@ -53,6 +53,7 @@ from chaos.verdict.stalls import Deadline, StallMeter, now_s
 from cluster.errors import SkerryError
 from cluster.trace_codes import NoteCode
 from scheduler.jobspec.images import image_requests
+from scheduler.jobspec.manifest import Bundle
 
 STEADY_TIMEOUT_S = 15.0
 REGISTRATION_TIMEOUT_S = 5.0
@@ -82,6 +83,7 @@ class Run:
         rng: Source of all random choices.
         say: Called with each line of progress output.
         driver: A test that injects further faults, and whose end takes the place of the duration.
+        bundles: Has the entries of ``scenario.bundles(id)``, if the system's files have been read already.
 
     Attributes:
         test: Serves the `driver`.
@@ -105,6 +107,7 @@ class Run:
         rng: Random,
         say: Progress = no_progress,
         driver: Driver | None = None,
+        bundles: Mapping[str, Bundle] | None = None,
     ) -> None:
         scenario.check_backend(backend.name)
         self.stalls = StallMeter()
@@ -114,7 +117,7 @@ class Run:
         if (system := scenario.system) is not None:
             scenario = scenario.in_namespace(id)
             parts = SystemScenario(
-                scenario.bundles(id),
+                {file: bundles[file] for file in ("", *scenario.applied_files)} if bundles else scenario.bundles(id),
                 scenario.clients,
                 scenario.at,
                 scenario.duration,

@@ -281,7 +281,9 @@ class Expect(Struct, frozen=True, forbid_unknown_fields=True):
     sometimes: tuple[str, ...] = ()
     budget: dict[str, Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]] = field(default_factory=dict)
     check: Command | None = None
-    """A shell command that judges the run. It runs on the harness's machine, in the scenario's directory."""
+    """A shell command that judges the run. It runs on the harness's machine."""
+    check_directory: str = ""
+    """The working directory of `check`, relative to the scenario. By default, the scenario's own."""
     waive: tuple[str, ...] = ()
     """Default claims that do not count for the verdict, such as `no-crash`."""
 
@@ -481,6 +483,8 @@ def _validated(scenario: Scenario, written: dict[str, Any], source: str, confine
         if has_parameters or scenario_directory(source) != _BUILTIN_DIRECTORY:
             hint = "run the scenario with `skerry chaos run`"
             raise ScenarioInvalid(f"{source}: the dashboard does not run expect.check commands", hint=hint)
+    if scenario.expect.check_directory:
+        scenario = replace(scenario, expect=_with_check_directory(scenario.expect, source, confined))
     if confined:
         _check_confined_commands(scenario, source)
     scenario = _with_system(_rename_majority_role(scenario), source, confined, has_test)
@@ -490,6 +494,14 @@ def _validated(scenario: Scenario, written: dict[str, Any], source: str, confine
         _check_side_budgets(scenario, source)
     fault_schedule(scenario, source)
     return scenario
+
+
+def _with_check_directory(expect: Expect, source: str, confined: bool) -> Expect:
+    with in_field("expect", "check_directory"):
+        directory = _job_file(expect.check_directory, source, confined)
+        if not os.path.isdir(directory):
+            raise ScenarioInvalid(f"{source}: expect.check_directory {directory} is not a directory")
+    return replace(expect, check_directory=directory)
 
 
 def _check_confined_commands(scenario: Scenario, source: str) -> None:

@@ -81,8 +81,8 @@ def _as_written(value: Any, templates: dict[str, str]) -> Any:
     if not isinstance(value, str) or value in templates.values():
         return value
     for text in sorted(templates, key=len, reverse=True):
-        # Paths have been made absolute, and a search puts a line in front of the check command.
-        if value == text or value.endswith((f"/{text}", f"\n{text}")):
+        # Paths have been made absolute.
+        if value == text or value.endswith(f"/{text}"):
             return escape_references(value.removesuffix(text)) + templates[text]
     return escape_references(value)
 

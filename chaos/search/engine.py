@@ -3,21 +3,25 @@
 A search is a deterministic function of its seed and of the outcomes of its runs, even when those runs are live. So it
 is resumed by running it again from the start, with an `Execute` that first returns the recorded outcomes. That works in
 every phase, and needs no checkpoint of the generator or the shrinker.
+
+A search asks for one run at a time, so its result does not depend on the number of workers. To keep several workers
+busy, `Search.upcoming` predicts the runs that it will ask for next.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator
-from random import Random
+from functools import lru_cache, partial
 from typing import Final
 
 from chaos.errors import SearchStopped
 from chaos.faults.schedules import Schedule
 from chaos.faults.steps import Step
 from chaos.faults.triggers import SYNC
+from chaos.scenario.runner import no_progress
 from chaos.scenario.schema import EVENTUALLY
-from chaos.search.results import Finding, SearchState, Trial, describe_step
+from chaos.search.results import PARTS, Finding, SearchState, Trial, describe_step
 from chaos.search.shrink import shrink
 from chaos.search.simplify import earlier_sync, fewer_targets, shorter
 from chaos.search.space import Space
@@ -29,6 +33,7 @@ STARTS_MAX: Final = 3
 """How often a run with faults is started before the cluster is taken to be broken."""
 REASONS_MAX: Final = 20
 REACHED_MAX: Final = 20_000
+DRAWS_CACHED: Final = 20_000
 
 Execute = Callable[[Schedule, int], Trial]
 """Runs a schedule with a seed. It may raise to stop the search, whose state then stays valid."""
@@ -49,8 +54,11 @@ class Search:
         self._options = state.options
         self._execute = execute
         self._say = say
-        self._rng = Random(f"search:{state.options.seed}")  # noqa: S311  deterministic on purpose
         self._space = space
+        # Each prediction lists the same trials again, and drawing one takes milliseconds.
+        self._draw = lru_cache(DRAWS_CACHED)(partial(space.draw_trial, state.options.seed))
+        self._since_failure: list[Trial] = []
+        """The trial that failed, and all later runs."""
         self._is_live = state.options.backend != "sim"
         self._tried: dict[Schedule, bool] = {}
         self._is_reliable = True
@@ -66,6 +74,32 @@ class Search:
             self._minimize(finding)
         self.state.phase = "done"
 
+    def upcoming(self) -> Iterator[tuple[Schedule, int]]:
+        """Yield the schedules and seeds that will probably follow the run for which `execute` has been called."""
+        state = self.state
+        if state.phase == "searching":
+            yield from map(self._draw, range(state.trials + 1, self._options.trials))
+        # The run without faults is the control, and a live failure must recur without the load of other runs.
+        elif state.finding is not None and (state.phase != "confirming" or state.finding.failures):
+            yield from self._predict_minimizing()[1:]
+
+    def _predict_minimizing(self) -> list[tuple[Schedule, int]]:
+        """Replay the search from its failure, and go on with guesses: a schedule ends as it last did, or passes."""
+        failure, *later = self._since_failure
+        known = iter(later)
+        latest = {trial.schedule: trial for trial in self._since_failure}
+        guessed = []
+
+        def execute(schedule: Schedule, seed: int) -> Trial:
+            if (trial := next(known, None)) is not None:
+                return trial
+            guessed.append((schedule, seed))
+            return latest.get(schedule) or Trial(number=0, seed=seed, schedule=schedule, verdict="pass")
+
+        state = SearchState(scenario=self.state.scenario, options=self._options)
+        Search(state, self._space, execute, no_progress)._minimize(_finding(failure))
+        return guessed
+
     def _run(self, schedule: Schedule, seed: int) -> Trial:
         for _ in range(STARTS_MAX if schedule else 1):
             trial = self._execute(schedule, seed)
@@ -75,6 +109,8 @@ class Search:
                     if name in self.state.reached or len(self.state.reached) < REACHED_MAX:
                         self.state.reached[name] = is_reached or self.state.reached.get(name, False)
                 self._is_tainted |= trial.taints_cluster
+                if trial.failed or self._since_failure:
+                    self._since_failure.append(trial)
                 return trial
             if trial.unhealed:
                 hint = "run `skerry chaos heal`, and resume the search"
@@ -86,6 +122,7 @@ class Search:
         if trial.failed:
             self.state.finding = _finding(trial)
         self._space.sync_points.learn(trial.syncs)
+        self.state.window_ms, self.state.syncs_max = self._space.window_ms, self._space.sync_points.total_max
         self._say(f"without faults: {_verdict(trial)}")
         return not trial.failed
 
@@ -93,20 +130,19 @@ class Search:
         state = self.state
         state.phase = "searching"
         while state.trials < self._options.trials and state.finding is None:
-            schedule, seed = self._space.draw_schedule(self._rng), self._rng.randrange(1 << 31)
-            if self._space.has_suite:  # consecutive seeds take turns among its templates and checks
-                seed = self._options.seed % (1 << 31) + state.trials
-            trial = self._run(schedule, seed)
+            trial = self._run(*self._draw(state.trials))
             self._count(trial)
             if trial.failed:
                 state.finding = _finding(trial)
             omitted = len(trial.schedule) - len(trial.injected)
-            kinds = ", ".join([*trial.injected, *([f"{omitted} not injected"] if omitted else [])])
+            names = [str(step.fault) for step in trial.injected_steps]
+            kinds = ", ".join([*names, *([f"{omitted} not injected"] if omitted else [])])
             for step in trial.schedule:
                 if step.on == SYNC:
                     kinds += f" at sync {step.count} of {step.target}"
+                    self._space.sync_points.record(step, has_begun=not omitted)
                     if omitted:
-                        self._space.sync_points.missed(step)
+                        self._draw.cache_clear()  # the target may have been given up
             self._say(f"trial {state.trials}/{self._options.trials} ({kinds}): {_verdict(trial)}")
         return state.finding
 
@@ -117,8 +153,14 @@ class Search:
         state.omitted += len(trial.schedule) - len(trial.injected)
         for command, count in trial.test_commands.items():
             state.test_commands[command] = state.test_commands.get(command, 0) + count
-        for kind in trial.injected:
-            state.injected[kind] = state.injected.get(kind, 0) + 1
+        for step in trial.injected_steps:
+            state.injected[str(step.fault)] = state.injected.get(str(step.fault), 0) + 1
+            if trial.verdict == "unknown":  # nothing was checked
+                continue
+            if step.on == SYNC:
+                state.faults_by_sync[int(PARTS * self._space.sync_points.position(step))] += 1
+            else:
+                state.faults_by_time[PARTS * step.at_ms // state.window_ms] += 1
         if trial.verdict == "unknown":
             if state.undecided_run is None:
                 state.undecided_run = trial.number

@@ -2,9 +2,9 @@
 
 ```
 runs/20260102T030405-availability-search/
-    search.json     the `SearchState`, replaced after every run; locked through search.lock while the search runs
+    search.json     the `SearchState`, replaced after every run
     base.toml       the scenario with its overrides applied, and without faults
-    trials.jsonl    one `Trial` for each run, from which the search is resumed
+    trials.jsonl    one `Trial` for each run, from which the search is resumed; locked while it runs
     minimal.toml    the smallest failing scenario so far
     report.html     its report or, without a failure, that of the first inconclusive trial
     runs/NNNN/      the run directories of the runs that failed, and of that trial
@@ -30,11 +30,12 @@ from chaos.search.space import Limits
 from chaos.trace.sentence import pluralise
 
 STATE_FILE: Final = "search.json"
-LOCK_FILE: Final = "search.lock"
 BASE_FILE: Final = "base.toml"
 TRIALS_FILE: Final = "trials.jsonl"
 MINIMAL_FILE: Final = "minimal.toml"
 UNREACHED_SHOWN: Final = 20
+PARTS: Final = 10
+"""Coverage is counted for each tenth of the run, and of its syncs."""
 
 Phase = Literal["baseline", "searching", "confirming", "shrinking", "repeating", "done"]
 Outcome = Literal["found", "fails-without-faults", "nothing-found", "inconclusive"]
@@ -63,7 +64,7 @@ class Trial(Struct, frozen=True, kw_only=True):
     Attributes:
         number: Its position among all runs of the search, from 0.
         began: The cluster was healthy and the load started.
-        injected: The kinds of the faults that began.
+        injected: The positions in `schedule` of the faults that began.
         test_commands: As in `RunResult`, but all zero if the suite's checks did not finish.
         taints_cluster: It violated an invariant on a cluster that later runs share, whose state may be damaged.
         unhealed: Describes a fault that may still be in place.
@@ -78,12 +79,17 @@ class Trial(Struct, frozen=True, kw_only=True):
     failed: tuple[str, ...] = ()
     reasons: tuple[str, ...] = ()
     began: bool = True
-    injected: tuple[str, ...] = ()
+    injected: tuple[int, ...] = ()
     test_commands: dict[str, int] = {}
     taints_cluster: bool = False
     unhealed: str = ""
     reached: dict[str, bool] = {}
     syncs: dict[str, int] = {}
+
+    @property
+    def injected_steps(self) -> list[Step]:
+        """The faults that began."""
+        return [step for position, step in enumerate(self.schedule) if position in self.injected]
 
     @property
     def is_result(self) -> bool:
@@ -125,6 +131,10 @@ class SearchState(Struct, kw_only=True):
         runs: The number of all runs, including those that confirm and shrink.
         notes: Remarks on the result.
         reached: For each claim that some run must reach, whether any did.
+        window_ms: The scenario's duration, in which the faults start.
+        syncs_max: The most syncs that a target made in that time without faults.
+        faults_by_time: For each tenth of `window_ms`, how many timed faults of conclusive trials began in it.
+        faults_by_sync: The same for the faults at a sync, by tenth of their target's syncs.
     """
 
     scenario: str
@@ -142,6 +152,10 @@ class SearchState(Struct, kw_only=True):
     finding: Finding | None = None
     notes: list[str] = []
     reached: dict[str, bool] = {}
+    window_ms: int = 0
+    syncs_max: int = 0
+    faults_by_time: list[int] = field(default_factory=lambda: [0] * PARTS)
+    faults_by_sync: list[int] = field(default_factory=lambda: [0] * PARTS)
 
     @property
     def unreached(self) -> list[str]:
@@ -209,15 +223,25 @@ def _describe_trials(state: SearchState) -> list[str]:
     if state.injected:
         kinds = ", ".join(f"{kind} {count}" for kind, count in Counter(state.injected).most_common())
         lines.append(f"Faults injected ({sum(state.injected.values())}): {kinds}.")
+    if state.passed:
+        lines += _describe_coverage(state)
     if unused := [command for command, count in state.test_commands.items() if not count]:
         lines.append(f"Test commands that no complete trial ran: {', '.join(unused)}. Raise --trials.")
     if state.omitted:
-        lines.append(f"Faults not injected ({state.omitted}): skipped to keep a majority, or a selector did not match.")
+        lines.append(f"Faults not injected ({state.omitted}): a majority was kept, or no target or sync was found.")
     lines += [f"Inconclusive ({count}): {reason}" for reason, count in Counter(state.unchecked).most_common(3)]
     if state.undecided_run is not None:
         lines.append("The report shows the first inconclusive trial.")
     if state.passed:
         lines.append("This does not show that the system is safe. Other schedules, or longer ones, may still fail.")
+    return lines
+
+
+def _describe_coverage(state: SearchState) -> list[str]:
+    by_time, by_sync = (" ".join(map(str, counts)) for counts in (state.faults_by_time, state.faults_by_sync))
+    lines = [f"Faults checked in each tenth of the {state.window_ms / 1000:g} s: {by_time}."]
+    if state.syncs_max:
+        lines.append(f"Faults checked at each tenth of a member's syncs (up to {state.syncs_max:,}): {by_sync}.")
     return lines
 
 
@@ -235,7 +259,7 @@ def read_state(directory: Path) -> SearchState | None:
 def is_running(directory: Path) -> bool:
     """Return whether a process is running the search. Its state cannot tell, because it may have been killed."""
     try:
-        with (directory / LOCK_FILE).open("rb") as lock:
+        with (directory / TRIALS_FILE).open("rb") as lock:
             fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
     except OSError as error:
         return isinstance(error, BlockingIOError)

@@ -17,7 +17,7 @@ from chaos.errors import SearchInvalid
 from chaos.faults.base import Family, MemberKind
 from chaos.faults.clock import ONLY_SKERRY, ONLY_SKERRY_HINT
 from chaos.faults.network import DnsFault
-from chaos.faults.parameters import parse_seconds
+from chaos.faults.parameters import DURATION_S_MAX, as_duration, parse_seconds
 from chaos.faults.registry import FAULTS, find_fault
 from chaos.faults.schedules import SHORT_MS, Schedule, Scope, Timing, in_order
 from chaos.faults.selectors import check_selector, is_sample, job_selector, parts_of, terms_of
@@ -27,12 +27,16 @@ from chaos.search.masking import Masking
 from chaos.search.sync_points import SyncPoints
 from chaos.system.suites.recognition import suite_servers
 
+DURATION_MS_MIN: Final = 2000
 FIRST_MS: Final = 500
-"""No fault starts earlier, so that the load has written something that can be lost."""
+"""In a long run no fault starts earlier, so that the load has written something that can be lost."""
 SUITE_FIRST_MS: Final = 3000
-"""The same for a suite, if the run is long enough. Unlike clients, its drivers start only with the load."""
+"""The same for a suite. Unlike clients, its drivers start only with the load."""
+FIRST_PERCENT_MAX: Final = 5
+OVERRUN_MS: Final = 1000
+"""How long a fault may outlast the scenario's duration, so that one which starts at its end meets some load."""
 TAIL_PERCENT: Final = 20
-"""The last part of a run has no fault, so that recovery is measured under load."""
+"""A trial's load then goes on for this share of the duration, so that recovery is measured under load."""
 GRAIN_MS: Final = 50
 """All times are multiples of this, so that schedules are easy to read."""
 CUT_WEIGHT: Final = 4
@@ -61,6 +65,8 @@ class Space:
     """Draw steps and schedules for a scenario.
 
     Attributes:
+        window_ms: The scenario's own duration. A fault can start at any time in it.
+        duration: The longer duration of a run with faults. It is the same for all, or shrinking would change it.
         kinds: The faults that can be drawn.
         examples: One step with each of them.
         sync_points: The syncs at which a fault can be drawn.
@@ -71,7 +77,14 @@ class Space:
 
     def __init__(self, scenario: Scenario, limits: Limits, backend: str) -> None:
         self._faults_max = limits.faults_max
-        self._scope = _scope_of(scenario, limits, backend)
+        self.window_ms = rounded_ms(1000 * parse_seconds(scenario.duration, "duration"))
+        if self.window_ms < DURATION_MS_MIN:
+            raise SearchInvalid(f"{scenario.duration} is too short to search", hint='set duration = "10s" or more')
+        self._scope = _scope_of(scenario, limits, backend, self.window_ms)
+        duration_ms = self._scope.timing.last_ms + rounded_ms(self.window_ms * TAIL_PERCENT / 100)
+        if duration_ms > 1000 * DURATION_S_MAX:
+            raise SearchInvalid(f"{scenario.duration} is too long to search", hint='set duration = "45m" or less')
+        self.duration = as_duration(duration_ms)
         self._has_system = scenario.system is not None
         self.has_suite = scenario.suite is not None
         self._masking = Masking(scenario)
@@ -82,12 +95,18 @@ class Space:
         self.examples = tuple(step for step in examples if step is not None)
         self.kinds = tuple(str(step.fault) for step in self.examples)
         _check_usable(self.kinds, scenario, limits, backend)
-        self.sync_points = SyncPoints(self._scope, self.kinds, 1000 * parse_seconds(scenario.duration, "duration"))
+        self.sync_points = SyncPoints(self._scope, self.kinds)
+
+    def draw_trial(self, seed: int, trial: int) -> tuple[Schedule, int]:
+        """Return the schedule and the run's seed for a trial, numbered from 0, of the search with this seed."""
+        rng = Random(f"search:{seed}:{trial}")  # noqa: S311  deterministic on purpose
+        # Consecutive seeds take turns among a suite's templates and checks.
+        run_seed = seed % (1 << 31) + trial if self.has_suite else rng.randrange(1 << 31)
+        at_sync = self.sync_points.draw(seed, trial)
+        return (at_sync,) if at_sync else self.draw_schedule(rng), run_seed
 
     def draw_schedule(self, rng: Random) -> Schedule:
-        """Draw a schedule. Most have as many faults as allowed, because shrinking removes the needless ones."""
-        if at_sync := self.sync_points.draw(rng):
-            return (at_sync,)
+        """Draw timed faults. Most schedules have as many as allowed, because shrinking removes the needless ones."""
         count = max(1, self._faults_max - rng.choice((0, 0, 0, 1, 2)))
         steps: list[Step] = []
         for kind in rng.choices(self.kinds, self._weights(), k=count):
@@ -112,14 +131,9 @@ class Space:
         return list(weights.values())
 
 
-def _scope_of(scenario: Scenario, limits: Limits, backend: str) -> Scope:
-    """Return where and when a search may inject faults. Raise SearchInvalid if the scenario leaves no room."""
-    last_ms = rounded_ms(1000 * parse_seconds(scenario.duration, "duration") * (100 - TAIL_PERCENT) / 100)
-    if last_ms < FIRST_MS + SHORT_MS[1]:
-        raise SearchInvalid(f"{scenario.duration} is too short to search", hint='set duration = "10s" or more')
-    first_ms = FIRST_MS
-    if scenario.suite is not None:
-        first_ms = min(SUITE_FIRST_MS, max(FIRST_MS, rounded_ms((last_ms - SHORT_MS[1]) * 3 / 4)))
+def _scope_of(scenario: Scenario, limits: Limits, backend: str, window_ms: int) -> Scope:
+    """Return where and when a search may inject faults."""
+    first_ms = min(SUITE_FIRST_MS if scenario.suite else FIRST_MS, rounded_ms(window_ms * FIRST_PERCENT_MAX / 100))
     names, count = scenario.cluster.names, scenario.cluster.replicas
     return Scope(
         backend=backend,
@@ -130,9 +144,10 @@ def _scope_of(scenario: Scenario, limits: Limits, backend: str) -> Scope:
         # The system's own timeouts are unknown. So many faults are long, and overlap until any timeout expires.
         timing=Timing(
             first_ms=first_ms,
-            last_ms=last_ms,
+            starts_until_ms=window_ms,
+            last_ms=window_ms + OVERRUN_MS,
             election_ms=SHORT_MS[1] // 2,
-            lease_ms=last_ms,
+            lease_ms=window_ms,
             grain_ms=GRAIN_MS,
             short_share=0 if scenario.system else 0.2,
             overlap_share=0.3 if scenario.system else 0.6,

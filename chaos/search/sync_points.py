@@ -1,7 +1,9 @@
-"""Draw kills and power cuts at syncs that the run without faults has shown to be within reach."""
+"""Draw kills and power cuts at the syncs that the run without faults has counted, from the first to the last."""
 
 from __future__ import annotations
 
+import math
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from random import Random
 from typing import Final
@@ -12,26 +14,27 @@ from chaos.faults.selectors import job_selectors
 from chaos.faults.steps import SYNC_FAULTS, Step
 from chaos.faults.triggers import SYNC
 
-SHARE: Final = 1 / 3
-"""The share of trials that are a fault at a sync. It is their only fault, because another could stop the syncs."""
-REACH: Final = 0.6
-"""The share of the expected syncs that may be drawn. No two runs have the same number."""
+GROUP_TRIALS: Final = 3
+"""One of this many trials is a fault at a sync. That is its only fault, because another could stop the syncs."""
 DOWN_MS: Final = 500
+MISSES_MAX: Final = 2
+"""A target is given up if its first syncs that were drawn never came."""
+_GOLDEN_RATIO: Final = (1 + math.sqrt(5)) / 2
 
 
 class SyncPoints:
-    """The highest `count` worth drawing for each fault and target.
+    """The syncs that can be drawn for each fault and target.
 
     Attributes:
         kinds: The faults of the search that can start at a sync.
     """
 
-    def __init__(self, scope: Scope, kinds: Sequence[str], duration_ms: float) -> None:
+    def __init__(self, scope: Scope, kinds: Sequence[str]) -> None:
         self.kinds = [kind for kind in kinds if kind in SYNC_FAULTS]
         self._scope = scope
-        self._within_ms = scope.timing.last_ms - scope.timing.first_ms - DOWN_MS
-        self._reach = REACH * self._within_ms / duration_ms
-        self._counts_max: dict[tuple[str, str], int] = {}
+        self._totals: dict[tuple[str, str], int] = {}
+        self._misses: Counter[str] = Counter()
+        self._hit: set[str] = set()
 
     def learn(self, syncs: Mapping[str, int]) -> None:
         """Take the `RunResult.syncs` of the run without faults."""
@@ -40,23 +43,43 @@ class SyncPoints:
                 for target in (*family.targets, *family.roles):
                     terms = job_selectors([target])
                     counts = [syncs[name] for name in syncs if any(term.names(f"default/{name}") for term in terms)]
-                    self._counts_max[kind, target] = int(self._reach * min(counts, default=0))
+                    if counts:
+                        # Any of these members may get a role, and followers often sync less than their leader.
+                        self._totals[kind, target] = min(counts)
 
-    def missed(self, step: Step) -> None:
-        """Draw only much earlier syncs than that of a step which never began."""
-        self._counts_max[step.fault or "", step.target or ""] = (step.count or 1) // 4
+    @property
+    def total_max(self) -> int:
+        """The most syncs that a target made in the run without faults."""
+        return max(self._totals.values(), default=0)
 
-    def draw(self, rng: Random) -> Step | None:
-        """Return a fault at a sync, or None if the trial should have timed faults."""
-        choices = [choice for choice, count_max in self._counts_max.items() if count_max]
-        if not choices or rng.random() >= SHARE:
+    def position(self, step: Step) -> float:
+        """Return the share of its target's syncs that come before a step which `draw` returned."""
+        return ((step.count or 1) - 1) / self._totals[step.fault or "", step.target or ""]
+
+    def record(self, step: Step, *, has_begun: bool) -> None:
+        """Note whether a step's sync came. A single miss means little, because no two runs have the same number."""
+        if has_begun:
+            self._hit.add(step.target or "")
+        else:
+            self._misses[step.target or ""] += 1
+
+    def draw(self, seed: int, trial: int) -> Step | None:
+        """Return the fault at a sync for a trial of the search with this seed, or None if it has timed faults."""
+        choices = [
+            (kind, target) for kind, target in self._totals if target in self._hit or self._misses[target] < MISSES_MAX
+        ]
+        group, place = divmod(trial, GROUP_TRIALS)
+        rng = Random(f"syncs:{seed}:{group}")  # noqa: S311  deterministic on purpose
+        if not choices or place != rng.randrange(GROUP_TRIALS):
             return None
         kind, target = rng.choice(choices)
+        # Multiples of the golden ratio spread evenly, whereas a few random positions would leave large gaps.
+        position = (Random(f"syncs:{seed}").random() + group * _GOLDEN_RATIO) % 1  # noqa: S311
         return Step(
-            t=as_duration(self._scope.timing.first_ms),
+            t="0s",
             on=SYNC,
-            count=rng.randint(1, self._counts_max[kind, target]),
-            within=as_duration(self._within_ms),
+            count=1 + int(position * self._totals[kind, target]),
+            within=as_duration(self._scope.timing.last_ms - DOWN_MS),
             fault=kind,
             target=target,
             for_=as_duration(DOWN_MS),

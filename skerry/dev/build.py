@@ -19,7 +19,7 @@ from scheduler.jobspec.images import image_requests
 from scheduler.jobspec.local_files import shared_paths
 from scheduler.jobspec.manifest import Build, Json
 from scheduler.model.containers.images import ImageRequest, full_name, parse_image
-from skerry.dev.push import Pushed, docker_architecture, find_registry, is_local_image, push_if_local, require
+from skerry.dev.push import Pushed, docker_architecture, export, find_registry, is_local_image, push_if_local, require
 from skerry.errors import PushFailed, UsageError
 
 BUILD_S_MAX = 86_400
@@ -55,24 +55,56 @@ def build_and_push(
     require("docker")
     references = {}
     for build in dict.fromkeys(builds):
-        announcement = threading.Timer(QUIET_BUILD_S, say, [f"waiting for the build of {build.image}"])
-        if is_quiet:
-            announcement.start()
-        say(Detail(f"building {build.image}"))
-        command = ["docker", "build", f"--tag={build.image}", *build.arguments]
-        try:
-            _run_build(command, is_quiet=is_quiet)
-        except subprocess.SubprocessError as error:
-            why = f"did not finish within {BUILD_S_MAX} s" if isinstance(error, subprocess.TimeoutExpired) else "failed"
-            raise PushFailed(f"the build of {build.image} {why}", hint="see Docker's output above") from None
-        finally:
-            announcement.cancel()
+        _build(build, say, is_quiet=is_quiet)
         if (pushed := push_if_local(registry, build.image)) is None:
             hint = "use a builder that loads its result: docker buildx use default"
             raise PushFailed(f"Docker has no image {build.image} after the build", hint=hint)
         say(Detail(f"pushed {pushed.name} ({pushed.digest})"))
         references[build.image] = f"{pushed.name}@{pushed.digest}"
     return references
+
+
+def _build(build: Build, say: Callable[[str], None], *, is_quiet: bool) -> None:
+    announcement = threading.Timer(QUIET_BUILD_S, say, [f"waiting for the build of {build.image}"])
+    if is_quiet:
+        announcement.start()
+    say(Detail(f"building {build.image}"))
+    command = ["docker", "build", f"--tag={build.image}", *build.arguments]
+    try:
+        _run_build(command, is_quiet=is_quiet)
+    except subprocess.SubprocessError as error:
+        why = f"did not finish within {BUILD_S_MAX} s" if isinstance(error, subprocess.TimeoutExpired) else "failed"
+        raise PushFailed(f"the build of {build.image} {why}", hint="see Docker's output above") from None
+    finally:
+        announcement.cancel()
+
+
+def export_images(
+    sources: Sequence[str],
+    builds: Sequence[Build],
+    suite_jobs: Iterable[Json],
+    directory: Path,
+    say: Callable[[str], None],
+) -> tuple[str, ...]:
+    """Return the paths of archives and layouts with all that a run takes from this machine's Docker and files.
+
+    Args:
+        sources: As for `push`.
+        builds: Images to build first.
+        suite_jobs: As for `push_suite_images`.
+        directory: Gets the archives of Docker's images.
+        say: Called with each line of progress.
+
+    Raises:
+        UsageError: A source is invalid, or a program is missing.
+        PushFailed: A build or an export failed.
+    """
+    for build in dict.fromkeys(builds):
+        require("docker")
+        _build(build, say, is_quiet=True)
+    of_suite = filter(is_local_image, (request.image for request in image_requests(suite_jobs)))
+    names = dict.fromkeys((*of_suite, *sources, *(build.image for build in builds)))  # the last push of a name wins
+    return tuple(str(export(name, directory)) for name in names)
 
 
 def _without_secrets(command: list[str]) -> tuple[list[str], dict[str, str]]:

@@ -127,6 +127,21 @@ def push_if_local(registry: LocalRegistry, image: str, architecture: str = "") -
     return Pushed(_short_name(reference), digest)
 
 
+def export(source: str, directory: Path) -> Path:
+    """Return a `source` of `push` as a path. A Docker image is saved in `directory`, unless it is there already."""
+    with _work_directory() as work:
+        if os.path.exists(source):
+            _fetch(source, None, work)  # which checks it
+            return Path(source).absolute()
+        require("docker")
+        reference = _parse_name(source)
+        name = hashlib.sha256(f"{reference} {_inspect(reference, 'Id', work)}".encode()).hexdigest()[:16]
+        if not (archive := directory / f"{name}.tar").exists():
+            _save(str(reference), work)
+            shutil.move(work / _SOURCE, archive)
+        return archive
+
+
 def is_local_image(image: str) -> bool:
     """Return whether Docker runs on this machine, and has an image."""
     try:

@@ -35,6 +35,8 @@ def list_outside(scenario: Scenario, home: Path, backend: str) -> list[str]:
     lines = []
     if scenario.expect.check is not None:
         lines.append(f"runs on this machine, as you: {scenario.expect.check}")
+        if scenario.expect.check_directory not in ("", str(home)):
+            lines.append(f"runs that command in {scenario.expect.check_directory}")
         if shared := shared_paths():
             lines.append(f"lets that command read your environment variables, and {', '.join(map(str, shared))}")
             writable = [str(path) for path in shared if path.exists() and not os.statvfs(path).f_flag & os.ST_RDONLY]

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from agents.network import host
 from agents.sandboxer.linux import firewall, namespaces, network
 from chaos.scenario.interruption import Interrupted
+from chaos.scenario.live import ConvertedSystem
 from chaos.scenario.results import RunResult
 from chaos.scenario.schema import Scenario
 from cluster.errors import SkerryError
@@ -57,13 +58,13 @@ def is_needed(scenario: Scenario) -> bool:
     return reaches_workloads and os.geteuid() != 0
 
 
-def check(scenario: Scenario, images: Sequence[str]) -> None:
+def check(scenario: Scenario, images: Sequence[str], converted: ConvertedSystem | None = None) -> None:
     """Raise NeedsRoot if the scenario needs a user namespace, and cannot run in one on this machine."""
     if not is_needed(scenario):
         return
     if images:
         raise NeedsRoot(f"cannot run the image {images[0]}: container images need root", hint=USE_COMPOSE)
-    for job in _jobs(scenario):
+    for job in _jobs(scenario, converted):
         _check_job(job)
     if not firewall.find_tool("nft"):
         message = "faults on workloads need `nft`, which is not installed"
@@ -77,8 +78,8 @@ def check(scenario: Scenario, images: Sequence[str]) -> None:
         raise NeedsRoot(f"workloads and their network do not work in a user namespace here: {error}", hint=USE_COMPOSE)
 
 
-def _jobs(scenario: Scenario) -> Iterator[dict[str, Any]]:
-    for bundle in scenario.bundles().values():
+def _jobs(scenario: Scenario, converted: ConvertedSystem | None) -> Iterator[dict[str, Any]]:
+    for bundle in (converted.bundles if converted else scenario.bundles()).values():
         for job in bundle.jobs:
             yield without_defaults(job_from_object(job))
     yield from map(without_defaults, scenario.load_with_updates.read_files())

@@ -27,6 +27,7 @@ from chaos.report.pages.report import run_headlines
 from chaos.scenario.check_command import apply_check
 from chaos.scenario.driver_protocol import Driver
 from chaos.scenario.interruption import Interrupted
+from chaos.scenario.live import ConvertedSystem
 from chaos.scenario.live import run_scenario as run_live
 from chaos.scenario.results import JUNIT_FILE, REPORT_FILE, SCENARIO_FILE, TRACE_DIRECTORY, RunResult, write_result
 from chaos.scenario.runner import Progress
@@ -160,6 +161,7 @@ class Runner:
 
     Attributes:
         driver: The test that drives the next run, if any.
+        converted: The system of the next run, if it has been read already. `images` then has its builds too.
         is_verbose: Whether to say each `Detail`, and to show the output of builds that succeed.
     """
 
@@ -167,10 +169,11 @@ class Runner:
         self, backend: str, connect: Connect | None, say: Progress, images: Sequence[str] = (), home: Path | None = None
     ) -> None:
         self.driver: Driver | None = None
+        self.converted: ConvertedSystem | None = None
         self.is_verbose = True
         self._home = home
-        self._backend = backend
-        self._images = images
+        self.backend = backend
+        self.images = images
         self._connect = connect
         self._print = say
 
@@ -223,7 +226,7 @@ class Runner:
 
     def _execute(self, scenario: Scenario, seed: int, directory: Path) -> RunResult:
         traces = directory / TRACE_DIRECTORY
-        if self._backend == "sim":
+        if self.backend == "sim":
             return run_scenario(
                 scenario, seed=seed, out=traces, evidence=directory, say=self._say, interruption=INTERRUPTION
             )
@@ -239,11 +242,12 @@ class Runner:
         """Apply the user's check, and write the report and the result."""
         scenario, traces = experiment.scenario, directory / TRACE_DIRECTORY
         result = replace(
-            result, backend=self._backend, seed=seed, trace=str(traces), report=str(directory / REPORT_FILE)
+            result, backend=self.backend, seed=seed, trace=str(traces), report=str(directory / REPORT_FILE)
         )
         # A run that never began leaves nothing to judge, and must not be accused of that.
         if scenario.expect.check is not None and result.started_s is not None:
-            result = asyncio.run(self._check(result, scenario.expect.check, experiment.home, directory))
+            home = Path(scenario.expect.check_directory or experiment.home)
+            result = asyncio.run(self._check(result, scenario.expect.check, home, directory))
         result = result.without_secrets()
         (directory / SCENARIO_FILE).write_text(experiment.text, encoding="utf-8")
         # The report may fail, and the kernel may kill this process for the memory of a large capture.
@@ -278,9 +282,9 @@ class Runner:
         builds = dict.fromkeys(build for bundle in bundles for build in bundle.builds)
         built = build_and_push(list(builds), home, self._say, is_quiet=not self.is_verbose)
         jobs = [job for bundle in bundles for job in bundle.jobs] + scenario.load_with_updates.job_documents()
-        push_host_images(jobs, [*built, *self._images], home, self._say)
+        push_host_images(jobs, [*built, *self.images], home, self._say)
         if scenario.suite is not None:
-            push_suite_images(jobs, [*built, *self._images], home, self._say)
+            push_suite_images(jobs, [*built, *self.images], home, self._say)
 
     def _run_live(
         self,
@@ -302,13 +306,14 @@ class Runner:
                 interruption=INTERRUPTION,
                 driver=self.driver,
                 notes=notes,
+                converted=self.converted,
             )
 
         return asyncio.run(run())
 
     def _run_temporary(self, scenario: Scenario, seed: int, directory: Path) -> RunResult:
         """Run on a new cluster. Its data is removed afterwards, and its logs are kept in the run directory."""
-        rootless.check(scenario, self._images)
+        rootless.check(scenario, self.images, self.converted)
         check_replica_disks(scenario)  # the runs of a sweep or search can have other faults than the first
         home = temporary.new_home()
         needs_namespace = rootless.is_needed(scenario)
@@ -332,15 +337,16 @@ class Runner:
         arguments = ["--replicas", str(scenario.cluster.replicas), "--agents", str(scenario.cluster.agents), *options]
         arguments += [f"--set={key}={as_text(value)}" for key, value in scenario.settings.items()]
         arguments += [f"--break={name}" for name in scenario.breaks]
-        arguments += ["--no-ui", "--die-with", str(os.getpid()), *(["--netns"] if self._backend == "netns" else [])]
+        arguments += ["--no-ui", "--die-with", str(os.getpid()), *(["--netns"] if self.backend == "netns" else [])]
         if destructive_faults(scenario):
             arguments.append(f"--disposable={'loop' if _needs_loop_disks(scenario) else 'plain'}")
         with temporary.using(home, self._say):
             try:
                 with abortable():
                     info = start_detached(home, [*arguments, "--temporary"], as_details(self._say))
-                push_images(self._images, home, self._say)
-                self._build(scenario, home)
+                push_images(self.images, home, self._say)
+                if self.converted is None:
+                    self._build(scenario, home)
                 return self._run_live(scenario, seed, dev_cluster(info)(home), directory / TRACE_DIRECTORY, notes)
             finally:
                 _keep_logs(home, directory)

@@ -17,12 +17,12 @@ from chaos.faults.parameters import parse_seconds
 from chaos.params import secrets_of
 from chaos.report.pages.page import document
 from chaos.report.pages.plot import Axis, Plot, Series, figure
-from chaos.scenario.results import RunResult, prepare_run_directory, worst_verdict
+from chaos.scenario.results import RunResult, worst_verdict
 from chaos.scenario.runner import Progress
 from chaos.scenario.schema import BUDGET, MINIMUMS, PER_ALLOCATION, PER_SIDE, UNBUDGETED, Scenario
 from skerry.errors import UsageError
-from skerry.experiments.runs import Experiment, Overrides, Runner, prepare, spread
-from skerry.experiments.signals import INTERRUPTION
+from skerry.experiments.campaign.scenarios import RunSeries
+from skerry.experiments.runs import Experiment, Overrides, prepare, spread
 
 VALUES_MAX: Final = 64
 LOAD_METRICS: Final = ("leader_write_p50_ms", "write_p50_ms", "write_p99_ms", "unavailable_ms", "availability_pct")
@@ -106,30 +106,28 @@ def check_metrics(names: Sequence[str], scenario: Scenario) -> None:
 
 
 def run_sweep(
-    runner: Runner,
-    parameter: str,
-    experiments: dict[str, Experiment],
-    seeds: Sequence[int],
-    directory: Path,
-    say: Progress,
+    series: RunSeries, parameter: str, experiments: dict[str, Experiment], seeds: Sequence[int], say: Progress
 ) -> Sweep:
-    """Run every experiment with every seed, each in its own directory under `directory`, until an interruption."""
-    points = []
-    for number, (value, experiment) in enumerate(experiments.items()):
-        runs = []
-        for seed in seeds:
-            name = f"{number + 1:02}-{re.sub(r'[^A-Za-z0-9.-]', '_', value)[:40]}-seed{seed}"
-            runs.append(runner.run(experiment, seed, prepare_run_directory(directory / name)))
-            done = f"{number * len(seeds) + len(runs)}/{len(experiments) * len(seeds)}"
-            say(f"[{done}] {parameter}={value}, seed {seed}: {'; '.join((runs[-1].verdict, *runs[-1].reasons[:1]))}")
-            if INTERRUPTION.is_requested:
-                break
-        points.append(SweepPoint(value, worst_verdict(runs, len(seeds)), spread(runs), tuple(runs)))
-        if INTERRUPTION.is_requested:
-            break
+    """Run every experiment with every seed. An interruption ends it early, or is raised if no run has a result."""
+    values = {_directory_prefix(number, value): value for number, value in enumerate(experiments, 1)}
+    runs: dict[str, list[RunResult]] = {}
+    for prefix, run, progress in series.run(
+        {prefix: experiments[value] for prefix, value in values.items()}, seeds, say
+    ):
+        runs.setdefault(values[prefix], []).append(run)
+        say(f"[{progress}] {parameter}={values[prefix]}, seed {run.seed}: {'; '.join((run.verdict, *run.reasons[:1]))}")
+    if not runs:
+        raise KeyboardInterrupt
+    points = tuple(
+        SweepPoint(value, worst_verdict(own, len(seeds)), spread(own), tuple(own)) for value, own in runs.items()
+    )
     verdict = worst_verdict([run for point in points for run in point.runs], len(experiments) * len(seeds))
-    scenario = points[0].runs[0].scenario
-    return Sweep(scenario, parameter, verdict, tuple(points), str(directory / CSV_FILE), str(directory / PLOT_FILE))
+    files = (str(series.directory / name) for name in (CSV_FILE, PLOT_FILE))
+    return Sweep(points[0].runs[0].scenario, parameter, verdict, points, *files)
+
+
+def _directory_prefix(number: int, value: str) -> str:
+    return f"{number:02}-{re.sub(r'[^A-Za-z0-9.-]', '_', value)[:40]}-seed"
 
 
 def default_metrics(sweep: Sweep) -> list[str]:

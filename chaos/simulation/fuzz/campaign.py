@@ -1,22 +1,19 @@
-"""Run a campaign: many seeds in one process, with progress, shrinking and a determinism check.
+"""Run a campaign: many seeds, with progress, shrinking and a determinism check.
 
-The results depend only on the arguments. Ctrl-C ends a campaign after the current seed and reports the results so far.
+The results depend only on the arguments, and not on where or when each seed runs.
 """
 
 from __future__ import annotations
 
-import signal
-import threading
 import time
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
-from types import FrameType
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from itertools import islice
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from chaos.errors import ScenarioInvalid
-from chaos.faults.steps import Step
 from chaos.search.shrink import shrink
 from chaos.simulation.fuzz.plan import Plan
 from chaos.simulation.fuzz.report import DeterminismCheck, Report, ReportBuilder, SeedResult
@@ -28,39 +25,7 @@ from cluster.runtime.collector import gc_disabled
 PROGRESS_S = 2.0
 RunPlan = Callable[[Plan, bool], SeedResult]
 """Runs one plan. The flag requests the trace digest."""
-Rerun = Callable[[list[int]], dict[int, str]]
-"""Reruns seeds in another process and returns their trace digests."""
 Progress = Callable[[str], None]
-
-
-class Interruption:
-    """Records whether Ctrl-C was pressed."""
-
-    def __init__(self) -> None:
-        self.requested = False
-
-    def on_signal(self, number: int, frame: FrameType | None) -> None:
-        """Handle SIGINT: record the first one, and raise KeyboardInterrupt on the second."""
-        if self.requested:
-            raise KeyboardInterrupt
-        self.requested = True
-
-
-@contextmanager
-def defer_interrupt() -> Iterator[Interruption]:
-    """Defer the first Ctrl-C, so that the current seed can finish. Has no effect outside the main thread.
-
-    Otherwise simulated code could catch the KeyboardInterrupt and report it as its own failure.
-    """
-    state = Interruption()
-    if threading.current_thread() is not threading.main_thread():
-        yield state
-        return
-    before = signal.signal(signal.SIGINT, state.on_signal)
-    try:
-        yield state
-    finally:
-        signal.signal(signal.SIGINT, before)
 
 
 class RunOptions(Struct, frozen=True, kw_only=True):
@@ -125,109 +90,121 @@ def parse_faults(text: str | None) -> tuple[int, ...] | None:
     return tuple(sorted({int(part) for part in parts}))
 
 
+class SeedRun(Struct, frozen=True):
+    """One run of a seed.
+
+    Attributes:
+        has_digest: Whether the result has the digest of the trace.
+        is_rerun: It must run with another PYTHONHASHSEED, to expose a dependence on set order or object addresses.
+    """
+
+    seed: int
+    options: RunOptions
+    has_digest: bool = False
+    is_rerun: bool = False
+
+    def run(self, run_plan: RunPlan) -> SeedResult:
+        """Run it in this process."""
+        plan = self.options.apply(self.options.draw(self.seed))
+        return without_gc(lambda: run_plan(plan, self.has_digest))
+
+
+Execute = Callable[[SeedRun, Iterable[SeedRun]], SeedResult]
+"""Returns the result of a run. It also gets those that will probably follow, and may raise KeyboardInterrupt."""
+
+
 class Campaign:
     """Run a sequence of seeds and collect the results in a report.
 
     Args:
-        run: Runs one plan.
+        execute: Runs one seed.
         options: Overrides from the command line.
         say: Called with each line of progress.
+        time_left: Returns the end of a line of progress, given the number of runs that remain.
         shrink_trials: Maximum number of extra runs for shrinking the first failure. 0 disables shrinking.
         fail_fast: Stop at the first failing seed.
     """
 
     def __init__(
-        self, run: RunPlan, options: RunOptions, *, say: Progress, shrink_trials: int = 0, fail_fast: bool = False
+        self,
+        execute: Execute,
+        options: RunOptions,
+        *,
+        say: Progress,
+        time_left: Callable[[int], str] = lambda _: "",
+        shrink_trials: int = 0,
+        fail_fast: bool = False,
     ) -> None:
-        self._run = run
+        self._execute = execute
         self._options = options
         self._say = say
+        self._time_left = time_left
         self._trials = shrink_trials
         self._fail_fast = fail_fast
         self._report = ReportBuilder(lambda result: options.repro_command(result.seed))
         self._last_progress_s = 0.0
-        self._interrupted = Interruption()
 
-    def run_seeds(self, seeds: Iterable[int], *, twice: Iterable[int] = (), again: Rerun | None = None) -> Report:
-        """Run all seeds. The seeds in `twice` are also rerun by `again`, and their digests are compared."""
-        start, sample = time.perf_counter(), frozenset(twice)
-        compared = None
-        self._last_progress_s = start
-        with defer_interrupt() as self._interrupted:
-            for seed in seeds:
-                result = self.run_seed(seed, digest=seed in sample)
-                self._report.add(result, self._shrink(result) if result.failed else "")
-                self._progress(start, result)
-                if self._interrupted.requested or (result.failed and self._fail_fast):
+    def run_seeds(self, seeds: Sequence[int], *, twice: Iterable[int] = ()) -> Report:
+        """Run all seeds, and then those in `twice` again to compare their digests. An interruption ends it early."""
+        self._last_progress_s = start = time.perf_counter()
+        try:
+            self._run_all(seeds, frozenset(twice))
+            compared = self._compare() if self._report.digests else None
+        except KeyboardInterrupt:
+            return self._report.report(time.perf_counter() - start, interrupted=True)
+        return self._report.report(time.perf_counter() - start, compared=compared)
+
+    def _run_all(self, seeds: Sequence[int], twice: frozenset[int]) -> None:
+        def runs_from(position: int) -> Iterable[SeedRun]:
+            return (SeedRun(seed, self._options, has_digest=seed in twice) for seed in seeds[position:])
+
+        for done, run in enumerate(runs_from(0), 1):
+            result = self._execute(run, runs_from(done))
+            self._report.add(result)
+            if result.failed:
+                failure = result.failures[0]
+                self._say(f"seed {result.seed} FAILS {failure.checker}: {failure.detail}")
+                if self._trials and len(self._report.failures) == 1:
+                    # The next seeds keep the other workers busy meanwhile.
+                    self._shrink(result, partial(runs_from, len(seeds) if self._fail_fast else done))
+                if self._fail_fast:
                     break
-            if again is not None and self._report.digests and not self._interrupted.requested:
-                compared = self._compare(again)
-            interrupted = self._interrupted.requested
-        return self._report.report(
-            time.perf_counter() - start, compared=None if interrupted else compared, interrupted=interrupted
-        )
-
-    def run_seed(self, seed: int, *, digest: bool = False) -> SeedResult:
-        """Run one seed with the garbage collector disabled."""
-        plan = self._options.apply(self._options.draw(seed))
-        return without_gc(lambda: self._run(plan, digest))
-
-    def _compare(self, again: Rerun) -> DeterminismCheck:
-        first = self._report.digests
-        second = again(sorted(first))
-        return DeterminismCheck(len(first), tuple(seed for seed in sorted(first) if second.get(seed) != first[seed]))
-
-    def _shrink(self, result: SeedResult) -> str:
-        """Shrink the first failure and return the command that reproduces it, or "" if there is no smaller plan."""
-        if self._trials <= 0 or self._report.failures:
-            return ""
-        plan = self._options.apply(self._options.draw(result.seed))
-        self._say(f"seed {result.seed} fails {result.failures[0].checker}; shrinking its {len(plan.faults)} faults")
-        checker = result.failures[0].checker
-        found = shrink_plan(plan, lambda candidate: self._still_fails(candidate, checker), self._trials)
-        smaller = replace(
-            self._options,
-            faults=_fault_indexes(self._options.draw(result.seed).faults, found.faults),
-            policy=found.profile.policy if found.profile.policy != plan.profile.policy else self._options.policy,
-        )
-        return smaller.repro_command(result.seed) if found != plan else ""
-
-    def _still_fails(self, plan: Plan, checker: str) -> bool:
-        """Return whether a plan still violates `checker`. Always False after Ctrl-C."""
-        if self._interrupted.requested:
-            return False
-        return any(failure.checker == checker for failure in without_gc(lambda: self._run(plan, False)).failures)
-
-    def _progress(self, start: float, last: SeedResult) -> None:
-        now = time.perf_counter()
-        if last.failed:
-            failure = last.failures[0]
-            self._say(f"seed {last.seed} FAILS {failure.checker}: {failure.detail}")
-        if now - self._last_progress_s >= PROGRESS_S:
-            self._last_progress_s = now
-            rate = self._report.seeds / (now - start)
             failed = len(self._report.failures)
-            self._say(f"{self._report.seeds} seeds, {failed} failing, {rate:.1f} seeds/s")
+            self._progress(f"{done}/{len(seeds)} seeds, {failed} failing", len(seeds) - done + len(twice))
+
+    def _compare(self) -> DeterminismCheck:
+        digests = self._report.digests
+        reruns = [SeedRun(seed, self._options, has_digest=True, is_rerun=True) for seed in digests]
+        differing = []
+        for done, run in enumerate(reruns, 1):
+            if self._execute(run, islice(reruns, done, None)).digest != digests[run.seed]:
+                differing.append(run.seed)
+            self._progress(f"{done}/{len(reruns)} seeds run twice", len(reruns) - done)
+        return DeterminismCheck(len(digests), tuple(differing))
+
+    def _shrink(self, result: SeedResult, upcoming: Callable[[], Iterable[SeedRun]]) -> None:
+        """Report the command with the fewest faults that fails the same checker, with FIFO scheduling if possible."""
+        plan, checker = self._options.apply(self._options.draw(result.seed)), result.failures[0].checker
+        self._say(f"shrinking the {len(plan.faults)} faults of seed {result.seed}")
+
+        def fails(options: RunOptions) -> bool:
+            failures = self._execute(SeedRun(result.seed, options), upcoming()).failures
+            has_failed = any(failure.checker == checker for failure in failures)
+            if has_failed:  # at once, so that an interruption keeps it
+                self._report.failures[0] = replace(self._report.failures[0], shrunk=options.repro_command(result.seed))
+            return has_failed
+
+        kept = shrink(range(len(plan.faults)), lambda kept: fails(replace(self._options, faults=kept)), self._trials)
+        if plan.profile.policy != "fifo":
+            fails(replace(self._options, faults=kept, policy="fifo"))
+
+    def _progress(self, line: str, remaining: int) -> None:
+        if time.perf_counter() - self._last_progress_s >= PROGRESS_S:
+            self._last_progress_s = time.perf_counter()
+            self._say(line + self._time_left(remaining))
 
 
 def without_gc(run: Callable[[], SeedResult]) -> SeedResult:
     """Call `run` with the garbage collector disabled, so that finalisers cannot run in mid-simulation."""
     with gc_disabled():
         return run()
-
-
-def shrink_plan(plan: Plan, fails: Callable[[Plan], bool], trials_max: int) -> Plan:
-    """Return a plan that still fails, with as few faults as possible and FIFO scheduling if that suffices."""
-    faults = shrink(plan.faults, lambda kept: fails(plan.with_faults(kept)), trials_max)
-    smaller = plan.with_faults(faults)
-    plain = smaller.with_policy("fifo")
-    return plain if plain != smaller and fails(plain) else smaller
-
-
-def _fault_indexes(drawn: tuple[Step, ...], kept: tuple[Step, ...]) -> tuple[int, ...]:
-    """Return the indexes of the kept faults in the seed's original schedule."""
-    numbers: list[int] = []
-    for fault in kept:
-        start = numbers[-1] + 1 if numbers else 0
-        numbers.append(drawn.index(fault, start))
-    return tuple(numbers)

@@ -124,13 +124,12 @@ class ReportBuilder:
         """The number of seeds so far."""
         return len(self._sizes["events"])
 
-    def add(self, result: SeedResult, shrunk: str = "") -> None:
+    def add(self, result: SeedResult) -> None:
         """Count one seed."""
         if result.failed:
             first = result.failures[0]
             repro = self._repro(result)
-            failed = FailedSeed(result.seed, first.checker, first.detail, repro, result.failures, shrunk)
-            self.failures.append(failed)
+            self.failures.append(FailedSeed(result.seed, first.checker, first.detail, repro, result.failures))
         self._unknown.update(result.unknown)
         self._sometimes.update({name: int(reached) for name, reached in result.sometimes.items()})
         self._transports[result.transport] += 1

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import re
 import shutil
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -53,6 +54,7 @@ from skerry.cli.common import (
     tls_options,
     verbose_option,
 )
+from skerry.cli.experiments.campaign_options import WORKERS_MAX, campaign_options
 from skerry.cli.experiments.chaos_init import init_scenario
 from skerry.cli.experiments.proxy import proxy
 from skerry.cli.experiments.verdict import EXIT_BY_VERDICT, judge_saved_run, print_result
@@ -62,6 +64,10 @@ from skerry.client.discovery import DEV_DIRECTORY, read_cluster_info, token_from
 from skerry.dev.control import DevCluster, RemoteCluster, chaos_token_for, connect_remote
 from skerry.errors import FAILED, OK, UNKNOWN, NoProcessControl, UsageError
 from skerry.experiments import rootless, sudo
+from skerry.experiments.campaign.pool import count_cores
+from skerry.experiments.campaign.record import CAMPAIGN_FILE, check_not_started
+from skerry.experiments.campaign.scenarios import RunSeries
+from skerry.experiments.campaign.workers import Placement
 from skerry.experiments.command import fork_harness
 from skerry.experiments.driven import accept_driver, begin_of, driven_scenario
 from skerry.experiments.outside import printable
@@ -84,7 +90,9 @@ DASHBOARD_RUNS_VARIABLE = "SKERRY_DASHBOARD_RUNS"
 DASHBOARD_FILES = (REPORT_FILE, CAPTURE_FILE, MINIMAL_FILE, STATE_FILE, RESULT_FILE)
 SEED_MAX = (1 << 63) - 1
 EXIT_BY_OUTCOME = {"nothing-found": OK, "found": FAILED, "fails-without-faults": FAILED, "inconclusive": UNKNOWN}
-RESUME_OPTIONS = ("resume", "trials", "time_limit", "temporary", "address", "token", "chaos_api", "directory", "output")
+DEFAULT_WORKERS = "all cores in the simulator, and otherwise 1"
+CLUSTER_OPTIONS = ("temporary", "address", "token", "chaos_api", "directory", "workers", "dask")
+RESUME_OPTIONS = ("resume", "trials", "time_limit", "output", *CLUSTER_OPTIONS)
 """The parameters of `chaos search` that may accompany ``--resume``."""
 UNSAVED_OPTIONS = ("params", "settings")
 """The parameters to repeat with ``--resume``: a search saves no secrets, and no settings that need ``--set``."""
@@ -208,7 +216,7 @@ def backend_option(default: str) -> Callable[[Callable[..., Any]], Callable[...,
 
 
 class ExperimentOptions(msgspec.Struct, frozen=True):
-    """The values of `backend_option` and `experiment_options`."""
+    """The values of `backend_option`, `experiment_options` and `campaign_options`."""
 
     backend: str
     seed: int | None
@@ -224,6 +232,9 @@ class ExperimentOptions(msgspec.Struct, frozen=True):
     chaos_api: str | None
     directory: Path | None
     output: str
+    workers: int | None = None
+    dask: str | None = None
+    resume: Path | None = None
 
     @property
     def home(self) -> Path:
@@ -247,6 +258,27 @@ class ExperimentOptions(msgspec.Struct, frozen=True):
             return prepare_run_directory(self.out)
         is_dev_cluster = self.address is None and read_cluster_info(self.home)
         return new_run_directory(self.home / RUNS if is_dev_cluster else Path(RUNS), label)
+
+    def placement(self, trials: int) -> Placement:
+        """Return where to run up to this many trials."""
+        if self.dask is not None:
+            return Placement(self.workers, self.dask)
+        return Placement(min(trials, self.workers or (count_cores() if self.backend == "sim" else 1)))
+
+    @contextlib.contextmanager
+    def series(
+        self, experiment: Experiment, say: Callable[[str], None], label: str, trials: int
+    ) -> Iterator[RunSeries]:
+        """Yield a new or resumed series of runs. If it ends early, say how to continue it. Raises like `runner`."""
+        placement, runner = self.placement(trials), self.runner(experiment, say)
+        if self.resume is None and self.out is not None:
+            check_not_started(self.out)
+        directory = self.resume.absolute() if self.resume else self.results_directory(label)
+        try:
+            yield RunSeries(runner, placement, directory, is_resumed=self.resume is not None)
+        finally:
+            if INTERRUPTION.is_requested and (directory / CAMPAIGN_FILE).exists():
+                progress(f"to continue, repeat the command with --resume {directory}")
 
     def show_in_dashboard(self, directory: Path, label: str) -> None:
         """Copy a report to the running cluster's dashboard, unless that lists `directory` already."""
@@ -285,7 +317,15 @@ class ExperimentOptions(msgspec.Struct, frozen=True):
             raise UsageError("--image cannot read standard input", hint="pass a file, or use `skerry image push -`")
 
         named = self.address is not None or self.directory is not None
-        if self.backend != "proxy" or self.temporary or (experiment.needs_own_cluster and not named):
+        is_parallel = self.dask is not None or (self.workers or 1) > 1
+        if is_parallel and named and self.backend == "proxy" and not self.temporary:
+            raise UsageError(
+                f"trials that run side by side cannot share the cluster at {self.address or self.home}",
+                hint="pass --temporary to start a cluster for each, or leave out --workers and --dask",
+            )
+        if self.dask is not None:  # each worker checks what its own machine can do
+            return Runner(self.backend, None, say, self.images)
+        if self.backend != "proxy" or self.temporary or is_parallel or (experiment.needs_own_cluster and not named):
             return self._own_runner(experiment, say)
 
         self._check_suits_running_cluster(experiment)
@@ -361,6 +401,7 @@ def _assignments(option: str, texts: Sequence[str]) -> dict[str, str]:
     help="Number of runs, with consecutive seeds.",
 )
 @click.option("--driven", is_flag=True, help="Take the faults from the pytest plugin, over standard input and output.")
+@campaign_options(DEFAULT_WORKERS)
 @experiment_options
 @verbose_option
 @deferring_signals()
@@ -382,7 +423,8 @@ def run_scenario(scenario: str, runs: int, driven: bool, verbose: bool, **shared
     the run early, and still writes them.
 
     Exit codes: 0 all claims held; 1 one was violated; 6 one could not be decided; 130 interrupted. With --runs, the
-    worst verdict counts, and each metric is reported as minimum, median and maximum.
+    worst verdict counts, and each metric is reported as minimum, median and maximum. With --workers or --dask, each
+    live run has a temporary cluster of its own.
 
     \b
     Examples:
@@ -390,42 +432,56 @@ def run_scenario(scenario: str, runs: int, driven: bool, verbose: bool, **shared
       skerry chaos run leader-killed --backend sim --runs 10
     """
     options = ExperimentOptions(**shared)
-    if driven and runs > 1:
-        raise UsageError("a test drives only one run", hint="leave out --runs, and parametrize the test")
+    is_series = runs > 1 or options.dask is not None or options.resume is not None
+    if driven and is_series:
+        raise UsageError("a test drives only one run, on this machine", hint="parametrize the test instead")
     driver, text = accept_driver(scenario) if driven else (None, "")
     experiment = prepare(scenario, options.overrides(), options.backend, text=text)
-    return _run(experiment, options, driver, runs=runs, verbose=verbose)
+    if is_series:
+        return _run_series(experiment, options, runs, verbose=verbose)
+    return _run_once(experiment, options, driver, verbose=verbose)
 
 
-def _run(experiment: Experiment, options: ExperimentOptions, driver: Driver | None, *, runs: int, verbose: bool) -> int:
+def _run_once(experiment: Experiment, options: ExperimentOptions, driver: Driver | None, *, verbose: bool) -> int:
     runner = options.runner(experiment, progress)
     runner.driver = driver
     runner.is_verbose = verbose or (driver is not None and driver.network_fd is None)  # the plugin keeps a log
-    parent = prepare_run_directory(options.out) if options.out is not None and runs > 1 else None
-    user = sudo.invoking_user() if driver is not None and driver.network_fd is not None else None
-    results = []
-    for seed in options.seeds(experiment, runs):
-        label = f"{experiment.scenario.name}-seed{seed}"
-        run = partial(runner.run, experiment, seed)
-        if user is not None:
-            with user.acting():  # the directory of a running cluster is root's
-                directory = prepare_run_directory(options.out) if options.out else new_run_directory(Path(RUNS), label)
-        elif parent is None:
-            directory = options.results_directory(label)
-        else:
-            directory = prepare_run_directory(parent / f"seed-{seed}")
-        results.append(run(directory) if user is None else sudo.run_privately(run, directory, user))
-        options.show_in_dashboard(directory, label)
-        if options.output != "json":
-            print_result(results[-1], verbose=verbose)
-            sys.stdout.flush()  # to notice a closed pipe before the next run
-        if INTERRUPTION.is_requested:
-            break
+    seed = options.seeds(experiment, 1)[0]
+    label = f"{experiment.scenario.name}-seed{seed}"
+    if driver is not None and driver.network_fd is not None and (user := sudo.invoking_user()):
+        with user.acting():  # the directory of a running cluster is root's
+            directory = prepare_run_directory(options.out) if options.out else new_run_directory(Path(RUNS), label)
+        result = sudo.run_privately(partial(runner.run, experiment, seed), directory, user)
+    else:
+        directory = options.results_directory(label)
+        result = runner.run(experiment, seed, directory)
+    options.show_in_dashboard(directory, label)
     if options.output == "json":
-        print_json(msgspec.to_builtins(results[0]) if runs == 1 else _summary(results, runs))
-    elif runs > 1:
-        _print_summary(_summary(results, runs))
-    return EXIT_BY_VERDICT[worst_verdict(results)]
+        print_json(msgspec.to_builtins(result))
+    else:
+        print_result(result, verbose=verbose)
+    return EXIT_BY_VERDICT[result.verdict]
+
+
+def _run_series(experiment: Experiment, options: ExperimentOptions, runs: int, *, verbose: bool) -> int:
+    name, results = experiment.scenario.name, []
+    with options.series(experiment, progress, f"{name}-runs", runs) as series:
+        series.runner.is_verbose = verbose
+        for prefix, result, position in series.run({"seed-": experiment}, options.seeds(experiment, runs), progress):
+            results.append(result)
+            options.show_in_dashboard(series.directory / f"{prefix}{result.seed}", f"{name}-seed{result.seed}")
+            progress(f"[{position}] seed {result.seed}: {result.verdict}")
+            if options.output != "json":
+                print_result(result, verbose=verbose)
+                sys.stdout.flush()  # to notice a closed pipe before the next run
+        if not results:
+            raise KeyboardInterrupt
+        summary = _summary(results, runs)
+        if options.output == "json":
+            print_json(msgspec.to_builtins(results[0]) if runs == 1 else summary)
+        else:
+            _print_summary(summary)
+    return EXIT_BY_VERDICT[summary.verdict]
 
 
 class _WithCommand(click.Command):
@@ -485,7 +541,7 @@ def exec_command(
     with deferring_signals():
         text = driven_scenario(files[0], begin, keeps_steps=True)
         experiment = prepare(files[0], options.overrides(), options.backend, text=text)
-        return _run(experiment, options, driver, runs=1, verbose=verbose)
+        return _run_once(experiment, options, driver, verbose=verbose)
 
 
 @chaos.command("sweep")
@@ -504,6 +560,7 @@ def exec_command(
     metavar="NAME",
     help="A metric to show and plot; repeatable.  [default: write latency and availability]",
 )
+@campaign_options(DEFAULT_WORKERS)
 @backend_option("sim")
 @experiment_options
 @deferring_signals()
@@ -524,11 +581,11 @@ def sweep_scenario(scenario: str, vary: str, seeds: int, metrics: tuple[str, ...
     check_metrics(metrics, first.scenario)
     outside = dict.fromkeys(line for experiment in experiments.values() for line in experiment.outside)
     first = replace(first, outside=tuple(outside))
-    runner = options.runner(first, (lambda _: None) if options.backend == "sim" else progress)
-    directory = options.results_directory(f"{first.scenario.name}-sweep")
-    sweep = run_sweep(runner, vary.partition("=")[0], experiments, options.seeds(first, seeds), directory, progress)
+    say = (lambda _: None) if options.backend == "sim" else progress
+    with options.series(first, say, f"{first.scenario.name}-sweep", len(experiments) * seeds) as series:
+        sweep = run_sweep(series, vary.partition("=")[0], experiments, options.seeds(first, seeds), progress)
     shown = metrics or default_metrics(sweep)
-    write_sweep(sweep, shown, directory)
+    write_sweep(sweep, shown, series.directory)
     if options.output == "json":
         print_json(msgspec.to_builtins(sweep))
     else:
@@ -566,7 +623,7 @@ def sweep_scenario(scenario: str, vary: str, seeds: int, metrics: tuple[str, ...
 @click.option(
     "--trials", type=click.IntRange(1, 100_000), default=100, show_default=True, help="Most schedules to try."
 )
-@click.option("--time-limit", metavar="DURATION", help="Start no run after this time, such as 90s, 20m or 8h.")
+@click.option("--time-limit", metavar="DURATION", help="End after the first run past this time, such as 20m or 8h.")
 @click.option(
     "--repeats",
     type=click.IntRange(1, 100),
@@ -574,10 +631,8 @@ def sweep_scenario(scenario: str, vary: str, seeds: int, metrics: tuple[str, ...
     show_default=True,
     help="How often to repeat a live failure, to measure its rate.",
 )
-@click.option(
-    "--resume",
-    type=OUTPUT_DIRECTORY,
-    help="Continue the search in this directory, instead of SCENARIO. --trials may be raised.",
+@campaign_options(
+    DEFAULT_WORKERS, "Continue the search in this directory, instead of SCENARIO. --trials may be raised."
 )
 @backend_option("proxy")
 @experiment_options
@@ -591,7 +646,6 @@ def search_scenario(
     trials: int,
     time_limit: str | None,
     repeats: int,
-    resume: Path | None,
     **shared: Any,
 ) -> int:
     """Search for faults that make SCENARIO fail, and shrink the first failure.
@@ -599,7 +653,7 @@ def search_scenario(
     It keeps the scenario's system, load and expectations, and replaces its faults with generated ones. Those
     include each of its `command` and `apply` steps that has `search = true`. A failure is
     written to minimal.toml, which `chaos run` accepts, and to report.html. Ctrl-C heals all faults and keeps the
-    results so far. The cluster is chosen as in `chaos run`.
+    results so far. The cluster is chosen as in `chaos run`, and the result does not depend on the number of workers.
 
     Exit codes: 0 no schedule failed; 1 one failed, or the scenario fails without faults; 6 at least half of the
     trials were inconclusive; 130 interrupted.
@@ -607,10 +661,11 @@ def search_scenario(
     \b
     Examples:
       skerry chaos search leader-killed --backend sim --keep-majority
-      skerry chaos search redis-lost-writes --trials 20 --time-limit 30m
+      skerry chaos search redis-lost-writes --trials 20 --workers 3 --time-limit 30m
       skerry chaos search --resume runs/20260102T030405-redis-lost-writes-search
     """
     options = ExperimentOptions(**shared)
+    resume = options.resume
     time_limit_s = None if time_limit is None else _parse_time_limit(time_limit)
     if resume is not None:
         search_options = _resumed_options(resume, trials)
@@ -642,10 +697,11 @@ def search_scenario(
     space = Space(base, search_options.limits, options.backend)
     # With the examples, the choice of the cluster checks that it supports every kind of fault.
     runner = options.runner(replace(experiment, scenario=replace(base, at=space.examples)), lambda _: None)
+    placement = options.placement(WORKERS_MAX)  # shrinking has runs of its own
     directory = resume.absolute() if resume else options.results_directory(f"{base.name}-search")
     cluster = "the running cluster" if runner.reuses_cluster else "a new cluster for each run"
     progress(f"search {directory}: backend {options.backend}, {cluster}; faults: {', '.join(space.kinds)}")
-    search = SearchDirectory(directory, base, search_options, space, runner, progress)
+    search = SearchDirectory(directory, base, search_options, space, runner, placement, progress)
     try:
         search.run(time_limit_s)
     except (KeyboardInterrupt, SkerryError):

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import signal
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
@@ -11,15 +12,20 @@ import click
 
 from chaos.errors import BreakUnknown
 from chaos.search.results import describe_step
-from chaos.simulation.fuzz.campaign import Campaign, RunOptions, defer_interrupt, parse_faults
-from chaos.simulation.fuzz.determinism import SecondRun
-from chaos.simulation.fuzz.report import Report, format_report
+from chaos.simulation.fuzz.campaign import Campaign, RunOptions, parse_faults
+from chaos.simulation.fuzz.report import Report, SeedResult, format_report
 from chaos.simulation.fuzz.run import runner
 from chaos.simulation.mutations import MUTATIONS, find_mutations
 from skerry.cli.common import output_option, prepare_trace_dir
+from skerry.cli.experiments.campaign_options import campaign_options
 from skerry.cli.output import print_json, print_table, progress
 from skerry.cli.paths import OUTPUT_DIRECTORY
 from skerry.errors import FAILED, INTERRUPTED, OK, UNKNOWN, UsageError
+from skerry.experiments.campaign.pool import count_cores
+from skerry.experiments.campaign.record import check_not_started, open_campaign
+from skerry.experiments.campaign.seeds import Seeds
+from skerry.experiments.campaign.workers import Placement
+from skerry.experiments.signals import deferring_signals
 
 SEEDS_DEFAULT = 20
 SEEDS_MAX = 10_000_000
@@ -61,7 +67,7 @@ def run_options(command: Callable[..., Any]) -> Callable[..., Any]:
 @click.option("--seeds", type=click.IntRange(1, SEEDS_MAX), help=f"Number of seeds.  [default: {SEEDS_DEFAULT}]")
 @click.option("--from", "first", type=click.IntRange(0), default=0, show_default=True, help="The first seed.")
 @click.option("--seed", type=click.IntRange(0), help="Run only this seed.")
-@click.option("--out", type=OUTPUT_DIRECTORY, help="With --seed: write the run's trace here.")
+@click.option("--out", type=OUTPUT_DIRECTORY, help="Keep the results here, for --resume. With --seed: its trace.")
 @click.option("--plan", "show_plan", is_flag=True, help="With --seed: show the seed's plan without running it.")
 @click.option("--fail-fast", is_flag=True, help="Stop at the first failing seed.")
 @click.option("--shrink/--no-shrink", default=True, show_default=True, help="Minimize the first failure.")
@@ -70,6 +76,7 @@ def run_options(command: Callable[..., Any]) -> Callable[..., Any]:
     type=click.IntRange(0, SEEDS_MAX),
     help=f"Check determinism by rerunning this many seeds in another process.  [default: {COMPARED_DEFAULT}]",
 )
+@campaign_options("all cores")
 @run_options
 @output_option
 @click.pass_context
@@ -84,6 +91,9 @@ def sim(
     fail_fast: bool,
     shrink: bool,
     compare: int | None,
+    workers: int | None,
+    dask: str | None,
+    resume: Path | None,
     faults: str | None,
     output: str,
     **options: Any,
@@ -92,31 +102,61 @@ def sim(
 
     Most seeds determine a cluster of 3 to 5 replicas and at least 4 agents, at least 50 jobs, and at least 3 faults.
     One in three instead updates the jobs of a full cluster, cuts all agents off, or submits broken releases.
-    The same seed always gives the same run, byte for byte. Exits 1 if a seed fails, and 6 if nothing failed but some
-    check was inconclusive.
+    The same seed always gives the same run, byte for byte, on any number of workers. Exits 1 if a seed fails, and 6 if
+    nothing failed but some check was inconclusive.
 
     \b
     Examples:
       skerry sim --seeds 200
+      skerry sim --seeds 20000 --dask tls://scheduler:8786 --out night
       skerry sim --seed 17 --plan
     """
     if ctx.invoked_subcommand is not None:
         return OK
     if seed is not None and seeds is not None:
         raise UsageError("give --seeds or --seed, not both", hint="use --from to set the first of --seeds")
-    if seed is None and (out is not None or show_plan or faults is not None):
-        raise UsageError("--out, --plan and --faults need a single seed", hint="pass --seed")
+    if seed is None and (show_plan or faults is not None):
+        raise UsageError("--plan and --faults need a single seed", hint="pass --seed")
+    if seed is not None and (compare or resume or dask):
+        hint = f"pass --from {seed} --seeds 1"
+        raise UsageError("--seed runs in this process, without --compare, --resume or --dask", hint=hint)
     overrides = RunOptions(faults=parse_faults(faults), **options)
-    if seed is not None and show_plan:
-        return _show_plan(overrides, seed, output)
-    chosen = range(seed, seed + 1) if seed is not None else range(first, first + (seeds or SEEDS_DEFAULT))
-    if out is not None:
-        prepare_trace_dir(out)
-    sample = compare
-    if sample is None:
-        sample = COMPARED_DEFAULT if seed is None and not overrides.breaks else 0
-    report = _run_campaign(overrides, chosen, sample, out, fail_fast=fail_fast, shrink=shrink and not overrides.breaks)
-    return _print_report(report, output)
+    find_mutations(overrides.breaks)  # so that a misspelled name is not taken for the problem of a worker
+    shrink_trials = SHRINK_TRIALS if shrink and not overrides.breaks else 0
+    if seed is not None:
+        if show_plan:
+            return _show_plan(overrides, seed, output)
+        trace = out and prepare_trace_dir(out)
+        return _print_report(_run_here(overrides, seed, trace, 0 if out or faults else shrink_trials), output)
+
+    chosen = range(first, first + (seeds or SEEDS_DEFAULT))
+    if compare is None:
+        compare = 0 if overrides.breaks else COMPARED_DEFAULT
+    placement = Placement(workers if dask else workers or count_cores(), dask)
+    directory, record, code = resume or out, None, INTERRUPTED
+    with suppress(KeyboardInterrupt), deferring_signals(), ExitStack() as stack:
+        if directory is not None:
+            if resume is None:
+                check_not_started(directory)
+                prepare_trace_dir(directory)
+            inputs = (first, len(chosen), compare, overrides, shrink_trials, fail_fast)
+            record = stack.enter_context(open_campaign(directory, inputs, SeedResult, is_resumed=resume is not None))
+        trials = stack.enter_context(Seeds(placement.connect((), progress), record, progress))
+        campaign = Campaign(
+            trials.execute,
+            overrides,
+            say=progress,
+            time_left=trials.time_left,
+            shrink_trials=shrink_trials,
+            fail_fast=fail_fast,
+        )
+        report = campaign.run_seeds(chosen, twice=_sample_seeds(chosen, compare))
+        code = _print_report(report, output)
+        if report.interrupted and directory is not None:
+            progress(f"to continue, repeat the command with --resume {directory}")
+        elif report.interrupted and (rest := chosen[report.seeds :]):
+            progress(f"to continue, repeat the command with --from {rest.start} --seeds {len(rest)}")
+    return code
 
 
 @sim.command("breaks")
@@ -146,44 +186,22 @@ def breaks_command(names: tuple[str, ...], output: str) -> int:
     return OK
 
 
-@sim.command("digests", hidden=True)
-@click.argument("seeds", nargs=-1, type=click.IntRange(0))
-@run_options
-def digests(seeds: tuple[int, ...], faults: str | None, **options: Any) -> int:
-    """Print the trace digest of each seed, for the determinism check."""
-    overrides = RunOptions(faults=parse_faults(faults), **options)
-    found: dict[str, str] = {}
-    with runner(overrides.breaks) as run, defer_interrupt() as interrupted:
-        campaign = Campaign(run, overrides, say=progress)
-        for seed in seeds:
-            found[str(seed)] = campaign.run_seed(seed, digest=True).digest
-            if interrupted.requested:
-                break
-    print_json({"digests": found})
-    return OK
-
-
-def _run_campaign(
-    overrides: RunOptions, seeds: range, sample: int, out: Path | None, *, fail_fast: bool, shrink: bool
-) -> Report:
-    compared = _sample_seeds(seeds, sample)
-    with ExitStack() as stack:
-        run = stack.enter_context(runner(overrides.breaks, out=out))
-        second = stack.enter_context(SecondRun(compared, _options(overrides))) if compared else None
-        trials = SHRINK_TRIALS if shrink and out is None and overrides.faults is None else 0
-        campaign = Campaign(run, overrides, say=progress, shrink_trials=trials, fail_fast=fail_fast)
-        return campaign.run_seeds(seeds, twice=compared, again=second.digests if second else None)
+def _run_here(overrides: RunOptions, seed: int, out: Path | None, shrink_trials: int) -> Report:
+    """Run one seed in this process, where a debugger or a profiler sees it."""
+    # Simulated code would catch a KeyboardInterrupt, and report it as its own failure.
+    before = signal.signal(signal.SIGINT, signal.SIG_DFL)
+    try:
+        with runner(overrides.breaks, out=out) as run_plan:
+            campaign = Campaign(lambda run, _: run.run(run_plan), overrides, say=progress, shrink_trials=shrink_trials)
+            return campaign.run_seeds([seed])
+    finally:
+        signal.signal(signal.SIGINT, before)
 
 
 def _sample_seeds(seeds: range, count: int) -> Sequence[int]:
     """Pick `count` evenly spaced seeds."""
     count = min(count, len(seeds))
     return [seeds[number * len(seeds) // count] for number in range(count)]
-
-
-def _options(overrides: RunOptions) -> list[str]:
-    """Convert the overrides to command-line options for the determinism check's second process."""
-    return overrides.repro_command(0).split()[4:]
 
 
 def _print_report(report: Report, output: str) -> int:

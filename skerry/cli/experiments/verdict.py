@@ -86,7 +86,8 @@ def print_result(result: RunResult, *, verbose: bool) -> None:
         if folds_differences and result.differences:
             listed += f", and {pluralise(len(result.differences), 'difference')} from Docker"
         _print_line(f"{pluralise(len(held), f'{others}claim')} held. --verbose lists {listed}.")
-    _print_line(f"report: {result.report}" if result.report else f"trace: {result.trace}")
+    if result.report or result.trace:  # a run that passes on another machine returns neither
+        _print_line(f"report: {result.report}" if result.report else f"trace: {result.trace}")
 
 
 def _print_line(text: str) -> None:
@@ -126,7 +127,7 @@ def _print_details(result: RunResult) -> None:
     _print_metrics(result)
     if result.report:
         _print_line(f"trace: {result.trace}")
-    if (capture := Path(result.trace).parent / CAPTURE_FILE).is_file():
+    if result.trace and (capture := Path(result.trace).parent / CAPTURE_FILE).is_file():
         _print_line(f"packets: {capture}")
 
 

@@ -30,7 +30,8 @@ def chaos(tmp_path, monkeypatch):
             return original(*arguments)
 
         monkeypatch.setattr(owner, name, signal_first)
-        assert run(["chaos", command, str(scenario), "--backend=sim", f"--out={tmp_path / 'out'}", *options]) == 130
+        options = ("--backend=sim", "--workers=1", f"--out={tmp_path / 'out'}", *options)
+        assert run(["chaos", command, str(scenario), *options]) == 130
         return tmp_path / "out"
 
     return interrupt_at

@@ -14,7 +14,7 @@ from skerry.experiments.runs import Runner
 from tests.support.scenarios import load_scenario
 
 EXAMPLE = str(Path(__file__).parents[4] / "examples" / "search" / "availability.toml")
-SMALL = ("--backend", "sim", "--param", "replicas=3", "--param", "duration=3s")
+SMALL = ("--backend", "sim", "--workers", "1", "--param", "replicas=3", "--param", "duration=3s")
 BUG = (*SMALL, "--break", "no-check-quorum", "--fault", "isolate", "--fault", "pause", "--max-faults", "2")
 
 
@@ -39,8 +39,8 @@ def test_deliberate_bug_is_found_and_the_minimal_scenario_fails_anywhere(chaos, 
 
 
 @pytest.mark.slow
-def test_search_that_is_interrupted_in_every_phase_ends_like_an_uninterrupted_one(chaos, tmp_path, monkeypatch):
-    assert chaos("search", EXAMPLE, *BUG, "--out", tmp_path / "whole")[0] == 1
+def test_search_that_is_interrupted_in_every_phase_ends_like_one_on_several_workers(chaos, tmp_path, monkeypatch):
+    assert chaos("search", EXAMPLE, *BUG, "--workers", "3", "--out", tmp_path / "whole")[0] == 1
     real_run, calls = Runner.run, []
 
     def interrupt_every_other_run(*arguments, **options):
@@ -58,7 +58,7 @@ def test_search_that_is_interrupted_in_every_phase_ends_like_an_uninterrupted_on
         assert state.finding is None or load_scenario(str(parts / "minimal.toml")).at == state.finding.trial.schedule
         with (parts / "trials.jsonl").open("a") as file:
             file.write('{"number":')  # as if it had been killed while writing
-        code, _ = chaos("search", "--resume", parts)
+        code, _ = chaos("search", "--resume", parts, "--workers", "1")
     assert (code, phases) == (1, {"searching", "shrinking"})
     assert read_state(parts) == read_state(tmp_path / "whole")
     assert sum(result is not None for result in calls) == read_state(parts).runs, "no run was repeated"
@@ -95,7 +95,7 @@ def test_directory_of_a_search_is_protected(chaos, tmp_path):
     assert_refused("--fault cannot be combined", "--resume", tmp_path, "--fault", "kill")
     assert_refused("already run 2 trials", "--resume", tmp_path, "--trials", "1")
     assert_refused("no readable search.json", "--resume", tmp_path / "runs")
-    with (tmp_path / "search.lock").open() as lock:
+    with (tmp_path / "trials.jsonl").open() as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         assert_refused("already running", "--resume", tmp_path)
     (tmp_path / "other" / "notes").mkdir(parents=True)

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
-from itertools import count, cycle
+from itertools import count, cycle, pairwise
 
 import pytest
 from msgspec.structs import replace
@@ -27,7 +28,7 @@ def search(outcome: Callable[[Schedule], dict], backend: str = "sim", trials: in
     numbers, limits = count(), Limits(faults=("kill", "pause", "partition"))
 
     def execute(schedule: Schedule, seed: int) -> Trial:
-        injected = tuple(str(step.fault) for step in schedule)
+        injected = tuple(range(len(schedule)))
         return Trial(number=next(numbers), seed=seed, schedule=schedule, injected=injected, **outcome(schedule))
 
     state = SearchState(scenario="nodes", options=SearchOptions(backend=backend, limits=limits, trials=trials))
@@ -150,15 +151,15 @@ def test_assertion_must_be_reached_in_some_run(needs, expected):
     assert ("Never satisfied: reachable: recovery" in summarize(state)) == (expected == "inconclusive")
 
 
-def search_syncs(syncs: dict[str, int], outcome: Callable[[int], dict]) -> SearchState:
+def search_syncs(syncs: dict[str, int], outcome: Callable[[int], dict], trials: int = 40, seed: int = 0) -> SearchState:
     """Search a single Redis. `outcome` gets the count of a kill at a sync, and all other trials pass."""
 
     def execute(schedule: Schedule, seed: int) -> Trial:
-        fields = {"injected": tuple(str(step.fault) for step in schedule), "syncs": syncs}
+        fields = {"injected": tuple(range(len(schedule))), "syncs": syncs}
         fields |= outcome(schedule[0].count) if schedule and schedule[0].count else PASSED
         return Trial(number=0, seed=seed, schedule=schedule, **fields)
 
-    state = SearchState(scenario="redis", options=SearchOptions(backend="proxy", trials=40))
+    state = SearchState(scenario="redis", options=SearchOptions(backend="proxy", trials=trials, seed=seed))
     scenario = replace(load_scenario("redis-power-cut"), duration="10s")
     Search(state, Space(scenario, Limits(), "proxy"), execute, lambda _: None).run()
     return state
@@ -169,7 +170,67 @@ def test_failure_at_a_sync_is_found_and_shrunk_to_the_first_such_sync() -> None:
     assert [(step.fault, step.on, step.count) for step in state.finding.trial.schedule] == [("kill", "sync", 3)]
 
 
-@pytest.mark.parametrize(("syncs", "wasted_max"), [({}, 0), ({"redis.0": 1}, 0), ({"redis.0": 30}, 2)])
+@pytest.mark.parametrize(("syncs", "wasted_max"), [({}, 0), ({"redis.0": 1}, 2), ({"redis.0": 30}, 2)])
 def test_search_wastes_few_trials_on_syncs_that_do_not_come(syncs: dict[str, int], wasted_max: int) -> None:
     state = search_syncs(syncs, lambda _: {"verdict": "unknown", "reasons": ("never began",), "injected": ()})
     assert state.trials - state.passed <= wasted_max
+
+
+@pytest.mark.parametrize("seed", [0, 1, 2])
+def test_each_tenth_of_the_run_and_of_its_syncs_gets_faults(seed: int) -> None:
+    counts: list[int] = []
+    state = search_syncs({"redis.0": 1000}, lambda number: counts.append(number) or PASSED, trials=200, seed=seed)
+    by_sync = Counter((number - 1) // 100 for number in counts)
+    assert state.faults_by_sync == [by_sync[tenth] for tenth in range(10)]
+    assert min(state.faults_by_sync) >= 5
+    assert min(state.faults_by_time) >= 5
+    assert f"each tenth of the 10 s: {' '.join(map(str, state.faults_by_time))}." in "\n".join(summarize(state))
+
+
+def test_one_missed_sync_does_not_keep_the_search_from_the_late_ones() -> None:
+    outcomes = iter([PASSED, {"verdict": "unknown", "reasons": ("never began",), "injected": ()}])
+    state = search_syncs({"redis.0": 1000}, lambda _: next(outcomes, PASSED), trials=90)
+    assert min(state.faults_by_sync) > 0
+    assert sum(state.faults_by_sync) == 29
+
+
+def test_inconclusive_trials_cover_nothing() -> None:
+    state = search(lambda _: {"verdict": "unknown", "reasons": ("why",)}, trials=4)
+    assert (sum(state.injected.values()) > 0, sum(state.faults_by_time)) == (True, 0)
+
+
+def predictions(outcome: Callable[[Schedule], dict], backend: str) -> list[tuple[str, Trial, list]]:
+    """Return each run of a search with its phase, and with the runs that were then predicted to follow."""
+    runs, limits = [], Limits(faults=("kill", "pause", "partition"))
+
+    def execute(schedule: Schedule, seed: int) -> Trial:
+        trial = Trial(number=len(runs), seed=seed, schedule=schedule, **outcome(schedule))
+        runs.append((state.phase, trial, list(searcher.upcoming())))
+        return trial
+
+    state = SearchState(scenario="nodes", options=SearchOptions(backend=backend, limits=limits, trials=20))
+    searcher = Search(state, Space(SCENARIO, limits, backend), execute, lambda _: None)
+    searcher.run()
+    return runs
+
+
+@pytest.mark.parametrize("backend", ["sim", "proxy"])
+def test_next_run_is_predicted_unless_a_new_schedule_fails(backend: str) -> None:
+    runs = predictions(
+        lambda schedule: LOST if has(schedule, "kill", 2000) and has(schedule, "pause") else PASSED, backend
+    )
+    assert {"searching", "shrinking"} <= {phase for phase, _, _ in runs}
+    seen = set()
+    for (phase, trial, predicted), (_, following, _) in pairwise(runs):
+        is_surprise = trial.failed and trial.schedule not in seen
+        if predicted and not is_surprise:
+            assert predicted[0] == (following.schedule, following.seed), phase
+        assert predicted or phase in ("baseline", "confirming") or is_surprise
+        seen.add(trial.schedule)
+
+
+def test_live_failure_is_confirmed_alone() -> None:
+    outcomes = iter([PASSED, LOST, PASSED, LOST])
+    runs = predictions(lambda _: next(outcomes, PASSED), "proxy")
+    is_alone = [(phase, not predicted) for phase, _, predicted in runs[:5]]
+    assert is_alone == [("baseline", True), ("searching", False), *[("confirming", True)] * 2, ("confirming", False)]

@@ -9,12 +9,14 @@ from msgspec.structs import replace
 
 from chaos.backends.support import BACKENDS
 from chaos.errors import ScenarioInvalid, SearchInvalid
+from chaos.faults.parameters import parse_seconds
 from chaos.faults.registry import FAULTS
 from chaos.faults.steps import Step
 from chaos.scenario.schema import ClusterSize, Scenario, builtin_scenarios, parse_scenario
 from chaos.scenario.writer import format_scenario
 from chaos.search.simplify import fewer_targets, shorter
 from chaos.search.space import Limits, Space
+from chaos.system.schema import Suite
 from tests.support.budget import slow
 from tests.support.scenarios import load_scenario
 
@@ -36,12 +38,25 @@ def parts(step: Step) -> set[str]:
 @pytest.mark.parametrize("faults_max", [1, slow(4)])
 def test_schedules_and_their_simplifications_are_valid_scenarios(scenario, backend, faults_max):
     drawn = schedules(scenario, Limits(faults_max=faults_max), backend)
+    duration = Space(scenario, Limits(), backend).duration
     for schedule in drawn:
         assert 1 <= len(schedule) <= faults_max
         simpler = [variant for step in schedule for variant in (*fewer_targets(step), *shorter(step, fine=True))]
-        written = replace(scenario, at=(*schedule, *simpler))
+        written = replace(scenario, at=(*schedule, *simpler), duration=duration)
         assert parse_scenario(format_scenario(written), "elsewhere/minimal.toml") == written
         replace(scenario, at=schedule).check_backend(backend)
+
+
+@pytest.mark.parametrize(
+    "scenario", [replace(NODES, duration="2s"), slow(NODES), slow(REDIS), slow(replace(REDIS, suite=Suite()))]
+)
+def test_faults_start_in_each_tenth_of_the_run_and_leave_time_to_recover(scenario):
+    space = Space(scenario, Limits(), "proxy")
+    space.sync_points.learn({f"redis.{index}": 100 for index in range(3)})
+    steps = [step for trial in range(200) for step in space.draw_trial(0, trial)[0]]
+    assert {10 * step.at_ms // space.window_ms for step in steps if not step.on} == set(range(10))
+    last_heal_s = max(step.at_ms / 1000 + parse_seconds(step.within or "0s", "") + step.for_ms / 1000 for step in steps)
+    assert parse_seconds(space.duration, "") - last_heal_s >= 0.199 * parse_seconds(scenario.duration, "")
 
 
 @pytest.mark.parametrize("kind", [name for name, spec in FAULTS.items() if spec.backends])
@@ -105,6 +120,7 @@ def test_system_is_the_default_target_if_there_is_one():
         (replace(NODES, keep_majority=True, cluster=ClusterSize(2)), Limits(), "no fault can"),
         (replace(NODES, cluster=ClusterSize(1)), Limits(faults=("cut",)), "cut cannot be used"),
         (replace(NODES, duration="1s"), Limits(), "too short"),
+        (replace(NODES, duration="55m"), Limits(), "too long"),
     ],
 )
 def test_limits_that_cannot_be_met_are_rejected(scenario, limits, words):

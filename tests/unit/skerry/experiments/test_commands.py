@@ -28,7 +28,7 @@ def file(tmp_path, monkeypatch):
 def params_of_runs(monkeypatch):
     params = []
 
-    def run(_runner, experiment, seed, _directory):
+    def run(_runner, experiment, seed, _directory, no_report_for=()):
         params.append(values_of(experiment.scenario.params))
         claim = Claim(EXERCISED, "validity", "held", "", warnings=("no write met the fault",))
         return replace(_unjudged(experiment.scenario, ""), seed=seed).with_claims([claim])
@@ -55,7 +55,7 @@ def test_dashboard_passes_no_parameter_as_an_argument(file, params_of_runs, monk
 
 
 def test_sweep_reads_secret_values_from_the_environment_and_shows_warnings(file, params_of_runs):
-    arguments = ["sweep", str(file), "--vary=token", "--seeds=2", "--out=out"]
+    arguments = ["sweep", str(file), "--vary=token", "--seeds=2", "--out=out", "--workers=1"]
     done = CliRunner().invoke(chaos, arguments, env={"SKERRY_PARAM_TOKEN": "zq-a,zq-b"}, catch_exceptions=False)
     assert [params["token"] for params in params_of_runs] == ["zq-a", "zq-a", "zq-b", "zq-b"]
     for text in (done.stdout, (file.parent / "out/sweep.html").read_text()):

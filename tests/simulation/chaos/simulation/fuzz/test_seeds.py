@@ -37,14 +37,14 @@ BUSY = 1
 def test_fresh_seeds_pass_all_checkers_and_leak_no_memory():
     objects = []
 
-    def seeds():
-        for seed in range(FIRST, FIRST + SEEDS):
-            yield seed
-            gc.collect()  # otherwise the count includes the garbage of the last seed, whose size varies
-            objects.append(len(gc.get_objects()))
+    def execute(seed, _):
+        result = seed.run(run)
+        gc.collect()  # otherwise the count includes the garbage of the last seed, whose size varies
+        objects.append(len(gc.get_objects()))
+        return result
 
     with runner() as run:
-        report = Campaign(run, RunOptions(), say=print).run_seeds(seeds())
+        report = Campaign(execute, RunOptions(), say=print).run_seeds(range(FIRST, FIRST + SEEDS))
     assert [failed.repro for failed in report.failures] == [], report.failures
     assert report.medians["virtual_s"] >= 20
     # Seeds with a full cluster or an outage are smaller. `test_plan.py` checks the least size of the others.

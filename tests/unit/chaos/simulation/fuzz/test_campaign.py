@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import signal
-
 import msgspec
 import pytest
 
@@ -26,7 +24,7 @@ def outcome(plan, *, failures=(), unknown=(), digest="", **sometimes):
 
 def campaign(run, wanted=None, **options):
     said = []
-    return Campaign(run, wanted or RunOptions(), say=said.append, **options), said
+    return Campaign(lambda seed, _: seed.run(run), wanted or RunOptions(), say=said.append, **options), said
 
 
 def fails_with(*names):
@@ -101,43 +99,37 @@ def test_the_same_fault_drawn_twice_is_counted_twice_when_shrunk():
 
 
 def test_nondeterministic_seeds_are_reported():
-    made, _ = campaign(lambda plan, digest: outcome(plan, digest=f"d{plan.seed}" if digest else ""))
-    report = made.run_seeds(range(10), twice=[2, 4], again=lambda seeds: {2: "d2", 4: "other"})
-    assert report.compared is not None
+    def execute(run, _):
+        digest = f"{run.seed}{run.is_rerun and run.seed == 4}" if run.has_digest else ""
+        return outcome(draw_plan(run.seed), digest=digest)
+
+    report = Campaign(execute, RunOptions(), say=print).run_seeds(range(10), twice=[2, 4])
     assert (report.compared.seeds, report.compared.differing, report.ok) == (2, (4,), False)
-
-
-def test_a_seed_missing_from_the_second_run_differs():
-    made, _ = campaign(lambda plan, digest: outcome(plan, digest="d" if digest else ""))
-    report = made.run_seeds(range(3), twice=[1], again=lambda seeds: {})
-    assert report.compared is not None
-    assert report.compared.differing == (1,)
 
 
 def test_interrupt_returns_partial_results():
     def run(plan, digest):
         if plan.seed == 4:
-            signal.raise_signal(signal.SIGINT)
+            raise KeyboardInterrupt
         return outcome(plan, digest="d")
 
-    before = signal.getsignal(signal.SIGINT)
     made, _ = campaign(run)
-    report = made.run_seeds(range(100), twice=range(100), again=lambda seeds: {})
-    assert (report.interrupted, report.seeds) == (True, 5), "the seed under way ends as it would"
-    assert (report.ok, report.compared) == (True, None)
+    report = made.run_seeds(range(100), twice=range(100))
+    assert (report.interrupted, report.seeds, report.ok, report.compared) == (True, 4, True, None)
     assert any("interrupted" in line for line in format_report(report))
-    assert signal.getsignal(signal.SIGINT) is before
 
 
-def test_a_second_interruption_ends_at_once():
+def test_interrupt_while_shrinking_keeps_the_failure():
+    calls = []
+
     def run(plan, digest):
-        signal.raise_signal(signal.SIGINT)
-        signal.raise_signal(signal.SIGINT)
-        return outcome(plan)
+        calls.append(plan)
+        if len(calls) == 2:
+            raise KeyboardInterrupt
+        return fails_with()(plan, digest)
 
-    made, _ = campaign(run)
-    with pytest.raises(KeyboardInterrupt):
-        made.run_seeds(range(100))
+    report = campaign(run, shrink_trials=100)[0].run_seeds(range(3))
+    assert (report.interrupted, [failed.seed for failed in report.failures]) == (True, [0])
 
 
 def test_faults_are_named_by_their_numbers():

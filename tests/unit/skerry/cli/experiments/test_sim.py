@@ -8,10 +8,11 @@ from contextlib import contextmanager
 
 import pytest
 
-from chaos.simulation.fuzz.determinism import SecondRun, SecondRunFailed
 from chaos.simulation.fuzz.report import Failure
 from skerry.cli.main import run
+from tests.support.fakes.workers import InlineWorkers
 from tests.support.seed_results import seed_result
+from tools import soak
 
 
 @pytest.fixture
@@ -21,6 +22,8 @@ def seeds(monkeypatch):
 
     def made_up(plan, digest):
         ran.append(plan)
+        if plan.seed in made_up.interrupting:
+            signal.raise_signal(signal.SIGINT)
         return seed_result(plan, failing.get(plan.seed, ()), unknown.get(plan.seed, ()))
 
     @contextmanager
@@ -28,6 +31,9 @@ def seeds(monkeypatch):
         yield made_up
 
     monkeypatch.setattr("skerry.cli.experiments.sim.runner", runner)
+    monkeypatch.setattr("skerry.experiments.campaign.seeds.runner", runner)
+    monkeypatch.setattr("skerry.experiments.campaign.workers.LocalWorkers", InlineWorkers)
+    made_up.interrupting = set()
     made_up.failing, made_up.unknown, made_up.ran = failing, unknown, ran
     return made_up
 
@@ -70,7 +76,7 @@ def test_one_seed_with_some_of_its_faults(seeds, capsys):
     "wrong",
     [
         ("--seed", "1", "--seeds", "2"),
-        ("--out", "somewhere"),
+        ("--seed", "1", "--dask", "tcp://127.0.0.1:1"),
         ("--faults", "1"),
         ("--seeds", "0"),
         ("--transport", "pigeon"),
@@ -111,12 +117,44 @@ def test_a_plan_is_shown_without_running_it(seeds, capsys):
     assert "fault phase" in capsys.readouterr().out
 
 
-def test_a_second_run_does_not_outlive_the_first():
-    with SecondRun(range(1_000), ()) as second:
-        pass
-    assert second._process.returncode == -signal.SIGKILL
+def test_interrupted_campaign_resumes_without_repeating_a_seed(seeds, tmp_path, capsys):
+    seeds.failing[1] = (Failure("vote-once", "two votes"),)
+    command = ("--seeds", "5", "--no-shrink", "--compare", "0", "--workers", "1")
+    seeds.interrupting.add(2)
+    code, found = answer(capsys, *command, "--out", str(tmp_path))
+    assert (code, found["interrupted"], found["seeds"]) == (1, True, 3)
+    assert run(["sim", *command, "--out", str(tmp_path)]) == 2
+    assert run(["sim", *command, "--from", "1", "--resume", str(tmp_path)]) == 2
+    assert run(["sim", *command, "--resume", str(tmp_path / "nothing")]) == 2
+    assert "began with another scenario or other options" in capsys.readouterr().err
+    code, found = answer(capsys, *command, "--resume", str(tmp_path))
+    assert (code, found["interrupted"], found["seeds"], len(found["failures"])) == (1, False, 5, 1)
+    assert [plan.seed for plan in seeds.ran] == [0, 1, 2, 3, 4]
 
 
-def test_second_run_without_output_is_an_error():
-    with SecondRun([1], ["--transport", "pigeon"]) as second, pytest.raises(SecondRunFailed):
-        second.digests([1])
+def test_campaign_without_a_directory_says_where_to_continue(seeds, capsys):
+    seeds.interrupting.add(11)
+    assert run(["sim", "--from", "10", "--seeds", "5", "--workers", "1"]) == 130
+    assert "--from 12 --seeds 3" in capsys.readouterr().err
+
+
+def test_campaign_of_another_version_is_not_resumed(seeds, tmp_path, monkeypatch, capsys):
+    assert run(["sim", "--seeds", "1", "--out", str(tmp_path)]) == 0
+    monkeypatch.setattr("skerry.experiments.campaign.record.own_version", lambda: "Skerry 9")
+    assert run(["sim", "--seeds", "1", "--resume", str(tmp_path)]) == 2
+    assert "but this is Skerry 9" in capsys.readouterr().err
+
+
+def test_soak_tool_resumes_and_writes_the_report(seeds, tmp_path):
+    seeds.failing[1] = (Failure("capacity", "n1 is overfilled"),)
+    seeds.interrupting.add(0)
+    arguments = [str(tmp_path / "soak"), "3", "--no-shrink", "--workers=1"]
+    assert [soak.main(arguments) for _ in range(2)] == [130, 1]
+    assert [plan.seed for plan in seeds.ran] == [0, 1, 2]
+    assert "FAIL seed 1: capacity: n1 is overfilled" in (tmp_path / "soak/report.txt").read_text()
+
+
+def test_dask_is_an_optional_extra(monkeypatch, capsys):
+    monkeypatch.setattr("skerry.experiments.campaign.workers.find_spec", lambda _: None)
+    assert run(["sim", "--dask", "tls://scheduler:8786"]) == 2
+    assert "the extra `dask`" in capsys.readouterr().err

@@ -1,0 +1,307 @@
+"""The runs of a scenario as trials: those of a search, a sweep or ``--runs``."""
+
+from __future__ import annotations
+
+import contextlib
+import faulthandler
+import os
+import secrets
+import shutil
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Final, Generic, TypeVar
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from agents.sandboxer.drivers.process import DEFAULT_PATH
+from chaos.params import secrets_of
+from chaos.redaction import hiding
+from chaos.scenario.live import ConvertedSystem, new_run_id
+from chaos.scenario.results import RESULT_FILE, RUNS, RunResult, prepare_run_directory, write_result
+from chaos.scenario.runner import Progress, no_progress
+from chaos.scenario.schema import Scenario
+from chaos.scenario.writer import format_scenario
+from chaos.search.results import STATE_FILE
+from cluster.runtime.trees import remove_tree
+from skerry.dev.build import containers_of, export_images
+from skerry.dev.temporary import private_directory
+from skerry.errors import RunAborted, UsageError
+from skerry.experiments.campaign.files import under
+from skerry.experiments.campaign.pool import Pace, TrialPool
+from skerry.experiments.campaign.processes import Stopped
+from skerry.experiments.campaign.record import CAMPAIGN_FILE, check_not_started, open_campaign
+from skerry.experiments.campaign.workers import Placement
+from skerry.experiments.runs import Experiment, Runner
+from skerry.experiments.signals import INTERRUPTION, abortable, deferring_signals
+
+UNFINISHED_DIRECTORY: Final = "unfinished-trials"
+STOP_S_MAX: Final = 600
+"""Each step of a clean-up has a deadline, but a simulated process in an endless loop never gets there."""
+
+Key = TypeVar("Key", bound=Hashable)
+
+
+class PlannedRun(Struct, frozen=True):
+    """The arguments of `Runner.run`, apart from the directory.
+
+    Attributes:
+        variant: The position of the campaign's experiment from which `experiment` differs at most in its timeline.
+    """
+
+    experiment: Experiment
+    seed: int
+    no_report_for: tuple[str, ...] = ()
+    variant: int = 0
+
+
+class RunTask(Struct, frozen=True):
+    """Implements `Task` for a simulated run, or one on a cluster of its own. `images` are archives or layouts."""
+
+    planned: PlannedRun
+    backend: str
+    converted: ConvertedSystem
+    images: tuple[str, ...]
+    directory: Path
+
+    needs_other_hash_seed = False
+
+    def run(self) -> RunResult:
+        """See `Task`."""
+        planned, result = self.planned, None
+        runner = Runner(self.backend, None, no_progress, self.images)
+        runner.converted = self.converted
+        exit_if_stuck = partial(faulthandler.dump_traceback_later, STOP_S_MAX, exit=True, file=2)
+        try:
+            with deferring_signals(), INTERRUPTION.calling(exit_if_stuck):
+                directory = prepare_run_directory(self.directory)
+                result = runner.run(planned.experiment, planned.seed, directory, no_report_for=planned.no_report_for)
+        except KeyboardInterrupt:
+            raise Stopped(result) from None
+        return result
+
+    def run_under(self, root: Path) -> RunResult:
+        """See `Task`. A run that passes returns only its result."""
+
+        def relocate(path: str) -> str:
+            return str(under(root, path))
+
+        with hiding(secrets_of(self.planned.experiment.scenario.params).values()):
+            _check_programs(self.converted)
+        scenario = _map_files(self.planned.experiment, relocate)
+        if scenario.expect.check_directory:  # it may have no files
+            Path(scenario.expect.check_directory).mkdir(parents=True, exist_ok=True)
+        planned = replace(
+            self.planned,
+            experiment=replace(self.planned.experiment, scenario=scenario),
+            no_report_for=("pass", *self.planned.no_report_for),
+        )
+        directory = under(root, self.directory)
+        result = replace(self, planned=planned, images=tuple(map(relocate, self.images)), directory=directory).run()
+        if result.verdict == "pass":
+            remove_tree(directory)
+        return _moved(result, self.directory)
+
+
+def _moved(result: RunResult, directory: Path) -> RunResult:
+    """Return a result with the paths of another run directory."""
+    trace, report = (path and str(directory / Path(path).name) for path in (result.trace, result.report))
+    return replace(result, trace=trace, report=report)
+
+
+def _check_programs(converted: ConvertedSystem) -> None:
+    """Raise RunAborted if this machine lacks a program that a job without an image runs."""
+    for container in containers_of(job for bundle in converted.bundles.values() for job in bundle.jobs):
+        program = next(iter(container.get("command", ())), "")
+        mounts = [mount["mountPath"] for mount in container.get("volumeMounts", ())]
+        is_from_machine = not container.get("image") and not any(map(Path(program).is_relative_to, mounts))
+        # Which file a relative path or the job's own PATH leads to is decided only in its sandbox.
+        is_known = program.startswith("/") or ("/" not in program and "PATH" not in str(container.get("env")))
+        if program and is_from_machine and is_known and shutil.which(program, path=DEFAULT_PATH) is None:
+            raise RunAborted(f"the program {program} is not installed", hint="install it, or give the job an image")
+
+
+def _map_files(experiment: Experiment, change: Callable[[str], str]) -> Scenario:
+    """Return the scenario with `change` applied to each path that a run with a converted system still reads."""
+    scenario = experiment.scenario
+    load, system, expect = scenario.load, scenario.system, scenario.expect
+    if expect.check is not None:
+        expect = replace(expect, check_directory=change(expect.check_directory or str(experiment.home)))
+    http = replace(load.http, file=change(load.http.file)) if load.http and load.http.file else load.http
+    scenario = replace(scenario, load=replace(load, files=tuple(map(change, load.files)), http=http), expect=expect)
+    if system is None:
+        return replace(scenario, at=tuple(replace(step, file=step.file and change(step.file)) for step in scenario.at))
+    system = replace(system, files=tuple(map(change, system.files)), scripts=tuple(map(change, system.scripts)))
+    return replace(scenario, system=system)
+
+
+def _input_files(task: RunTask) -> Iterator[Path]:
+    """Yield the files that a worker needs."""
+    paths = list(task.images)
+
+    def note(path: str) -> str:
+        paths.append(path)
+        return path
+
+    _map_files(task.planned.experiment, note)
+    for path in map(Path, paths):
+        yield from _files_in(path) if path.is_dir() else [path]
+
+
+def _files_in(top: Path) -> Iterator[Path]:
+    """Yield the files of an image's layout, or those that a check may read: no hidden ones, and no earlier results."""
+    if Path.home().resolve().is_relative_to(top.resolve()):
+        hint = "put the files of expect.check into a directory of their own, and set expect.check_directory"
+        raise UsageError(f"the workers would get all of {top}", hint=hint)
+    for directory, subdirectories, names in os.walk(top):
+        is_result = directory != str(top) and not {RESULT_FILE, STATE_FILE, CAMPAIGN_FILE}.isdisjoint(names)
+        subdirectories[:] = [name for name in subdirectories if not (is_result or name == RUNS or name.startswith("."))]
+        paths = (Path(directory, name) for name in names if not (is_result or name.startswith(".")))
+        # A link in someone else's project could lead to any of the user's files.
+        yield from (path for path in paths if path.is_file() and path.resolve().is_relative_to(top.resolve()))
+
+
+class ScenarioRuns(Generic[Key], contextlib.AbstractContextManager["ScenarioRuns[Key]"]):
+    """Runs the trials of one campaign: one at a time with `runner`, or else on the workers of `placement`.
+
+    Args:
+        runner: Has the backend, the cluster and the images.
+        placement: Where the trials run.
+        experiments: What the trials are made from. See `PlannedRun.variant`.
+        plan: Returns the run for a key.
+        directory: The campaign's.
+        say: Called with each line of progress.
+    """
+
+    def __init__(
+        self,
+        runner: Runner,
+        placement: Placement,
+        experiments: Sequence[Experiment],
+        plan: Callable[[Key], PlannedRun],
+        directory: Path,
+        say: Progress,
+    ) -> None:
+        self._runner = runner
+        self._placement = placement
+        self._experiments = experiments
+        self._plan = plan
+        self._unfinished = directory / UNFINISHED_DIRECTORY
+        self._say = say
+        self._pace = Pace()
+        self._pool: TrialPool[Key] | None = None
+        self._templates: list[RunTask] = []
+        self._stack = contextlib.ExitStack()
+
+    def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
+        self._stack.close()
+        if error_type is None or not issubclass(error_type, Exception):  # an error may refer to a run's logs
+            remove_tree(self._unfinished, ignore_errors=True)
+
+    def result(self, key: Key, upcoming: Iterable[Key], directory: Path) -> RunResult:
+        """Run a trial, and put its files into a new directory. Otherwise like `TrialPool.result` and `Runner.run`."""
+        self._pace.start()
+        if self._placement.is_serial:
+            planned = self._plan(key)
+            directory = prepare_run_directory(directory)
+            return self._runner.run(planned.experiment, planned.seed, directory, no_report_for=planned.no_report_for)
+        self._pool = self._pool or self._start_pool()
+        result: RunResult = self._pool.result(key, upcoming)
+        directory.parent.mkdir(exist_ok=True)
+        Path(result.trace).parent.rename(directory)
+        result = _moved(result, directory)
+        if not os.path.exists(result.trace):  # it has stayed on a worker
+            result = replace(result, trace="")
+        if not os.path.exists(result.report):
+            result = replace(result, report="")
+        write_result(directory, result)
+        return result
+
+    def time_left(self, remaining: int) -> str:
+        """See `Pace.describe`."""
+        return self._pace.describe(remaining, self._pool.slots if self._pool else 1)
+
+    def _start_pool(self) -> TrialPool[Key]:
+        archives = self._stack.enter_context(private_directory("skerry-images-"))
+        self._templates = [self._prepare(experiment, archives) for experiment in self._experiments]
+        inputs = (path for task in self._templates for path in _input_files(task))
+        workers = self._placement.connect(inputs, self._say, has_secrets=any(map(_has_secrets, self._templates)))
+        return self._stack.enter_context(contextlib.closing(TrialPool(workers, self._task, self._say)))
+
+    @abortable()
+    def _prepare(self, experiment: Experiment, archives: Path) -> RunTask:
+        """Convert a system, and build its images, once for all trials. Return a task without seed and directory.
+
+        Trials that built at the same time could get each other's image. And what becomes of a Compose file depends on
+        the user's variables, on the owners of directories and on Git's index, none of which a worker has.
+        """
+        scenario, run = experiment.scenario, new_run_id()
+        with hiding(secrets_of(scenario.params).values()):
+            bundles = scenario.bundles(run)
+            builds = [build for bundle in bundles.values() for build in bundle.builds]
+            suite_jobs = [job for bundle in bundles.values() for job in bundle.jobs if scenario.suite is not None]
+            images = export_images(self._runner.images, builds, suite_jobs, archives, self._say)
+        return RunTask(PlannedRun(experiment, 0), self._runner.backend, ConvertedSystem(run, bundles), images, Path())
+
+    def _task(self, key: Key) -> RunTask:
+        planned = self._plan(key)
+        # Each attempt has a directory of its own, because one that was given up may still be writing.
+        directory = self._unfinished / secrets.token_hex(4)
+        return replace(self._templates[planned.variant], planned=planned, directory=directory)
+
+
+def _has_secrets(task: RunTask) -> bool:
+    kinds = {resource.kind for bundle in task.converted.bundles.values() for resource in bundle.resources}
+    return "Secret" in kinds or bool(secrets_of(task.planned.experiment.scenario.params))
+
+
+class RunSeries(Struct, frozen=True):
+    """A campaign that runs each of some experiments with each of some seeds.
+
+    Attributes:
+        directory: Gets the record, and a directory for each run.
+        is_resumed: Whether it has them already.
+    """
+
+    runner: Runner
+    placement: Placement
+    directory: Path
+    is_resumed: bool
+
+    def run(
+        self, experiments: Mapping[str, Experiment], seeds: Sequence[int], say: Progress
+    ) -> Iterator[tuple[str, RunResult, str]]:
+        """Yield the runs in order until an interruption, each with its experiment's key and a line of progress.
+
+        The keys are the prefixes of the runs' directories.
+
+        Raises:
+            SkerryError: The campaign cannot be resumed, or a run could not be carried out.
+        """
+        prefixes, variants = list(experiments), list(experiments.values())
+        keys = [(variant, seed) for variant in range(len(variants)) for seed in seeds]
+        scenarios = [format_scenario(experiment.scenario) for experiment in variants]
+        inputs = (prefixes, scenarios, list(seeds), self.runner.backend, list(self.runner.images))
+        directories = [self.directory / f"{prefixes[variant]}{seed}" for variant, seed in keys]
+        if not self.is_resumed:
+            check_not_started(self.directory, [*directories, self.directory / UNFINISHED_DIRECTORY])
+
+        def plan(key: tuple[int, int]) -> PlannedRun:
+            return PlannedRun(variants[key[0]], key[1], variant=key[0])
+
+        with (
+            open_campaign(self.directory, inputs, RunResult, is_resumed=self.is_resumed) as record,
+            ScenarioRuns(self.runner, self.placement, variants, plan, self.directory, say) as runs,
+            contextlib.suppress(KeyboardInterrupt),  # the caller reports the runs so far
+        ):
+            for number, ((variant, seed), directory) in enumerate(zip(keys, directories, strict=True), 1):
+                if (result := record.replay()) is None:
+                    remove_tree(directory, ignore_errors=True)  # left by a run that was interrupted
+                    result = runs.result((variant, seed), keys[number:], directory)
+                    if not result.interrupted:
+                        record.append(result)
+                progress = f"{number}/{len(keys)}{runs.time_left(len(keys) - number)}"
+                yield prefixes[variant], _moved(result, directory), progress
+                if INTERRUPTION.is_requested:
+                    break

@@ -1,0 +1,89 @@
+"""Sweeps and repeated runs on several workers, and their resumption."""
+
+from __future__ import annotations
+
+import json
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from chaos.scenario.results import read_result
+from skerry.cli.main import run
+from skerry.experiments.runs import Runner
+
+SCENARIO = """
+name = "brief"
+duration = "${duration}"
+params.duration = "2s"
+at = [{t = "0.5s", for = "1s", fault = "kill", target = "leader"}]
+"""
+
+
+@pytest.fixture
+def scenario(tmp_path) -> str:
+    (tmp_path / "brief.toml").write_text(SCENARIO)
+    return str(tmp_path / "brief.toml")
+
+
+def test_sweep_has_the_same_results_on_one_worker_and_on_two(scenario, tmp_path):
+    for workers in ("1", "2"):
+        options = ("--vary=duration=2s,3s", "--seeds=1", "--workers", workers, "--out", str(tmp_path / workers))
+        assert run(["chaos", "sweep", scenario, *options]) == 0
+    one, two = ((tmp_path / workers / "sweep.json").read_text().replace(f"/{workers}/", "/") for workers in "12")
+    assert one == two
+    assert sorted(path.name for path in (tmp_path / "2").iterdir() if path.is_dir()) == ["01-2s-seed0", "02-3s-seed0"]
+    assert Path(read_result(tmp_path / "2/02-3s-seed0").report).is_file()
+
+
+def test_resumed_runs_repeat_only_the_interrupted_one(scenario, tmp_path, monkeypatch, capsys):
+    real_run, seeds = Runner.run, []
+
+    def interrupt_second_run(runner, experiment, seed, directory, **options):
+        seeds.append(seed)
+        if len(seeds) == 2:
+            signal.raise_signal(signal.SIGINT)
+        return real_run(runner, experiment, seed, directory, **options)
+
+    monkeypatch.setattr(Runner, "run", interrupt_second_run)
+    out = tmp_path / "out"
+    command = ["chaos", "run", scenario, "--backend=sim", "--runs=2", "--workers=1", f"--out={out}", "-o", "json"]
+    assert run(command) == 130
+    assert f"repeat the command with --resume {out}" in capsys.readouterr().err
+    assert run(command) == 2
+    assert run([*command, f"--resume={out}", "--param=duration=3s"]) == 2
+    capsys.readouterr()
+    assert run([*command, f"--resume={out}"]) == 0
+    assert [result["verdict"] for result in json.loads(capsys.readouterr().out)["runs"]] == ["pass", "pass"]
+    assert seeds == [0, 1, 1]
+
+
+def test_new_campaign_removes_nothing_of_the_user(scenario, tmp_path):
+    (tmp_path / "seed-1").mkdir()
+    (tmp_path / "seed-1/notes").touch()
+    assert run(["chaos", "run", scenario, "--backend=sim", "--runs=2", f"--out={tmp_path}"]) == 2
+    assert (tmp_path / "seed-1/notes").exists()
+
+
+def test_parallel_trials_refuse_a_shared_cluster(scenario, tmp_path, capsys):
+    assert run(["chaos", "run", scenario, "--runs=2", "--workers=2", f"--dir={tmp_path}"]) == 2
+    assert "cannot share the cluster" in capsys.readouterr().err
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
+def test_parallel_runs_resume_after_a_signal(scenario, tmp_path, number):
+    out = tmp_path / "out"
+    command = [sys.executable, "-m", "skerry", "chaos", "run", scenario, "--backend=sim", "--runs=6", "--workers=2"]
+    with subprocess.Popen([*command, f"--out={out}"], stderr=subprocess.PIPE, text=True) as process:
+        assert any("[1/6, about " in line for line in process.stderr)
+        process.send_signal(number)
+        process.stderr.read()
+    assert process.returncode in (130, -signal.SIGKILL)
+    resumed = subprocess.run([*command, f"--resume={out}", "-o", "json"], capture_output=True, text=True, check=True)
+    assert [(run["seed"], run["verdict"]) for run in json.loads(resumed.stdout)["runs"]] == [
+        (seed, "pass") for seed in range(6)
+    ]
+    assert sorted(path.name for path in out.iterdir() if path.is_dir()) == [f"seed-{seed}" for seed in range(6)]
