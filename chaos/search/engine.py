@@ -97,7 +97,7 @@ class Search:
             return latest.get(schedule) or Trial(number=0, seed=seed, schedule=schedule, verdict="pass")
 
         state = SearchState(scenario=self.state.scenario, options=self._options)
-        Search(state, self._space, execute, no_progress)._minimize(_finding(failure))
+        Search(state, self._space, execute, no_progress)._minimize(self._finding(failure))
         return guessed
 
     def _run(self, schedule: Schedule, seed: int) -> Trial:
@@ -120,7 +120,7 @@ class Search:
     def _baseline_allows_search(self) -> bool:
         trial = self._run((), self._options.seed)
         if trial.failed:
-            self.state.finding = _finding(trial)
+            self.state.finding = self._finding(trial)
         self._space.sync_points.learn(trial.syncs)
         self.state.window_ms, self.state.syncs_max = self._space.window_ms, self._space.sync_points.total_max
         self._say(f"without faults: {_verdict(trial)}")
@@ -133,7 +133,7 @@ class Search:
             trial = self._run(*self._draw(state.trials))
             self._count(trial)
             if trial.failed:
-                state.finding = _finding(trial)
+                state.finding = self._finding(trial)
             omitted = len(trial.schedule) - len(trial.injected)
             names = [str(step.fault) for step in trial.injected_steps]
             kinds = ", ".join([*names, *([f"{omitted} not injected"] if omitted else [])])
@@ -168,6 +168,12 @@ class Search:
             reason = re.sub(r"\b[0-9][0-9.]*", "N", re.sub(r"\bc[0-9a-f]+f/", "", trial.reasons[0]))
             if reason in state.unchecked or len(state.unchecked) < REASONS_MAX:
                 state.unchecked[reason] = state.unchecked.get(reason, 0) + 1
+
+    def _finding(self, trial: Trial) -> Finding:
+        # A cluster that violated an invariant often fails to recover too, but the invariant is closer to the cause.
+        expectation = min(trial.failed, key=lambda name: name in EVENTUALLY)
+        duration = self._space.duration_of(trial.schedule)
+        return Finding(expectation=expectation, trial=trial, original_faults=len(trial.schedule), duration=duration)
 
     def _minimize(self, finding: Finding) -> None:
         state = self.state
@@ -241,12 +247,6 @@ class Search:
             finding.trial, finding.repeats, finding.failures = trial, 0, 0
         self._say(f"shrinking, {'still fails' if fails else 'does not fail'} {change}")
         return fails
-
-
-def _finding(trial: Trial) -> Finding:
-    # A cluster that violated an invariant often fails to recover too, but the invariant is closer to the cause.
-    expectation = min(trial.failed, key=lambda name: name in EVENTUALLY)
-    return Finding(expectation=expectation, trial=trial, original_faults=len(trial.schedule))
 
 
 def _describe_change(before: Schedule, after: Schedule) -> str:

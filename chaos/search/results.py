@@ -104,6 +104,8 @@ class Finding(Struct, kw_only=True):
         expectation: The name of what failed. Shrinking keeps this the same.
         trial: A failed run of the smallest schedule so far.
         original_faults: The number of faults before shrinking.
+        duration: That of the run that first failed. Shrinking keeps it, or a fault could seem to cause a failure
+            that only needs time.
         repeats: How often that schedule was run again after it had been chosen.
         failures: How many of those runs failed in the same way.
     """
@@ -111,6 +113,7 @@ class Finding(Struct, kw_only=True):
     expectation: str
     trial: Trial
     original_faults: int
+    duration: str = ""
     repeats: int = 0
     failures: int = 0
 

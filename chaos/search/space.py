@@ -17,7 +17,7 @@ from chaos.errors import SearchInvalid
 from chaos.faults.base import Family, MemberKind
 from chaos.faults.clock import ONLY_SKERRY, ONLY_SKERRY_HINT
 from chaos.faults.network import DnsFault
-from chaos.faults.parameters import DURATION_S_MAX, as_duration, parse_seconds
+from chaos.faults.parameters import as_duration, parse_seconds
 from chaos.faults.registry import FAULTS, find_fault
 from chaos.faults.schedules import SHORT_MS, Schedule, Scope, Timing, in_order
 from chaos.faults.selectors import check_selector, is_sample, job_selector, parts_of, terms_of
@@ -28,6 +28,8 @@ from chaos.search.sync_points import SyncPoints
 from chaos.system.suites.recognition import suite_servers
 
 DURATION_MS_MIN: Final = 2000
+DURATION_MS_MAX: Final = 1_800_000
+"""A trial lasts up to 1.7 times as long, and no scenario may last more than an hour."""
 FIRST_MS: Final = 500
 """In a long run no fault starts earlier, so that the load has written something that can be lost."""
 SUITE_FIRST_MS: Final = 3000
@@ -66,7 +68,6 @@ class Space:
 
     Attributes:
         window_ms: The scenario's own duration. A fault can start at any time in it.
-        duration: The longer duration of a run with faults. It is the same for all, or shrinking would change it.
         kinds: The faults that can be drawn.
         examples: One step with each of them.
         sync_points: The syncs at which a fault can be drawn.
@@ -80,11 +81,9 @@ class Space:
         self.window_ms = rounded_ms(1000 * parse_seconds(scenario.duration, "duration"))
         if self.window_ms < DURATION_MS_MIN:
             raise SearchInvalid(f"{scenario.duration} is too short to search", hint='set duration = "10s" or more')
+        if self.window_ms > DURATION_MS_MAX:
+            raise SearchInvalid(f"{scenario.duration} is too long to search", hint='set duration = "30m" or less')
         self._scope = _scope_of(scenario, limits, backend, self.window_ms)
-        duration_ms = self._scope.timing.last_ms + rounded_ms(self.window_ms * TAIL_PERCENT / 100)
-        if duration_ms > 1000 * DURATION_S_MAX:
-            raise SearchInvalid(f"{scenario.duration} is too long to search", hint='set duration = "45m" or less')
-        self.duration = as_duration(duration_ms)
         self._has_system = scenario.system is not None
         self.has_suite = scenario.suite is not None
         self._masking = Masking(scenario)
@@ -104,6 +103,13 @@ class Space:
         run_seed = seed % (1 << 31) + trial if self.has_suite else rng.randrange(1 << 31)
         at_sync = self.sync_points.draw(seed, trial)
         return (at_sync,) if at_sync else self.draw_schedule(rng), run_seed
+
+    def duration_of(self, schedule: Schedule) -> str:
+        """Return how long a trial with a schedule that was drawn runs. Without faults, that is the scenario's time."""
+        if not schedule:
+            return as_duration(self.window_ms)
+        last_ms = self.sync_points.last_ms if schedule[0].on else self._scope.timing.last_ms
+        return as_duration(last_ms + rounded_ms(self.window_ms * TAIL_PERCENT / 100))
 
     def draw_schedule(self, rng: Random) -> Schedule:
         """Draw timed faults. Most schedules have as many as allowed, because shrinking removes the needless ones."""

@@ -17,6 +17,8 @@ from chaos.faults.triggers import SYNC
 GROUP_TRIALS: Final = 3
 """One of this many trials is a fault at a sync. That is its only fault, because another could stop the syncs."""
 DOWN_MS: Final = 500
+WAIT_PERCENT: Final = 150
+"""How long a trial waits for its sync, relative to the run without faults. That ran alone, and so perhaps faster."""
 MISSES_MAX: Final = 2
 """A target is given up if its first syncs that were drawn never came."""
 _GOLDEN_RATIO: Final = (1 + math.sqrt(5)) / 2
@@ -27,10 +29,12 @@ class SyncPoints:
 
     Attributes:
         kinds: The faults of the search that can start at a sync.
+        last_ms: When such a fault ends at the latest.
     """
 
     def __init__(self, scope: Scope, kinds: Sequence[str]) -> None:
         self.kinds = [kind for kind in kinds if kind in SYNC_FAULTS]
+        self.last_ms = scope.timing.starts_until_ms * WAIT_PERCENT // 100 + DOWN_MS
         self._scope = scope
         self._totals: dict[tuple[str, str], int] = {}
         self._misses: Counter[str] = Counter()
@@ -79,7 +83,7 @@ class SyncPoints:
             t="0s",
             on=SYNC,
             count=1 + int(position * self._totals[kind, target]),
-            within=as_duration(self._scope.timing.last_ms - DOWN_MS),
+            within=as_duration(self.last_ms - DOWN_MS),
             fault=kind,
             target=target,
             for_=as_duration(DOWN_MS),

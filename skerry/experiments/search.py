@@ -179,7 +179,7 @@ class SearchDirectory:
 
     def _plan(self, key: _Key) -> PlannedRun:
         schedule, seed, _ = key
-        scenario = self._scenario(schedule, seed, is_baseline=self.state.phase == "baseline")
+        scenario = self._scenario(schedule, seed)
         if scenario.system is not None and self.state.phase == "baseline" and self._space.sync_points.kinds:
             scenario = replace(scenario, system=replace(scenario.system, count_syncs=True))
         # Parsing the text ensures that a trial is exactly what `skerry chaos run` would make of the file.
@@ -188,8 +188,8 @@ class SearchDirectory:
         experiment = Experiment(replace(scenario, settings=self._base.settings), text, self._directory)
         return PlannedRun(experiment, seed, no_report_for=self._discarded_verdicts)
 
-    def _scenario(self, schedule: Schedule, seed: int, *, is_baseline: bool) -> Scenario:
-        duration = self._base.duration if is_baseline else self._space.duration
+    def _scenario(self, schedule: Schedule, seed: int) -> Scenario:
+        duration = self.state.finding.duration if self.state.finding else self._space.duration_of(schedule)
         return replace(self._base, at=schedule, seed=seed, duration=duration)
 
     @property
@@ -233,7 +233,7 @@ class SearchDirectory:
             lesson = f"A search found that these faults make {finding.expectation} fail."
             if not trial.schedule:
                 lesson = f"{finding.expectation} fails without any fault."
-            minimal = self._scenario(trial.schedule, trial.seed, is_baseline=trial.number == 0)
+            minimal = self._scenario(trial.schedule, trial.seed)
             minimal = replace(minimal, verdict="fail", lesson=lesson)
             heading = f"# Run it with: skerry chaos run {MINIMAL_FILE} --backend {self.state.options.backend}\n"
             replace_file(self._directory / MINIMAL_FILE, (heading + format_scenario(minimal)).encode())

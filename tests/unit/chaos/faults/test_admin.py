@@ -81,7 +81,7 @@ def test_search_draws_only_marked_steps_once_each_and_saves_them(parse):
     space = Space(scenario, Limits(("command", "apply", "kill")), "proxy")
     drawn = Counter()
     for seed in range(10):
-        trial = replace(scenario, at=space.draw_schedule(Random(seed)), duration=space.duration)
+        trial = replace(scenario, at=space.draw_schedule(Random(seed)), duration="1m")
         drawn |= Counter((step.fault, step.undo) for step in trial.at if step.is_admin)
         assert parse_scenario(format_scenario(trial), "/elsewhere/minimal.toml") == trial
     assert drawn == {("command", "x"): 1, ("apply", None): 1}

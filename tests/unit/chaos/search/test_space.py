@@ -38,7 +38,7 @@ def parts(step: Step) -> set[str]:
 @pytest.mark.parametrize("faults_max", [1, slow(4)])
 def test_schedules_and_their_simplifications_are_valid_scenarios(scenario, backend, faults_max):
     drawn = schedules(scenario, Limits(faults_max=faults_max), backend)
-    duration = Space(scenario, Limits(), backend).duration
+    duration = Space(scenario, Limits(), backend).duration_of(drawn[0])
     for schedule in drawn:
         assert 1 <= len(schedule) <= faults_max
         simpler = [variant for step in schedule for variant in (*fewer_targets(step), *shorter(step, fine=True))]
@@ -53,10 +53,11 @@ def test_schedules_and_their_simplifications_are_valid_scenarios(scenario, backe
 def test_faults_start_in_each_tenth_of_the_run_and_leave_time_to_recover(scenario):
     space = Space(scenario, Limits(), "proxy")
     space.sync_points.learn({f"redis.{index}": 100 for index in range(3)})
-    steps = [step for trial in range(200) for step in space.draw_trial(0, trial)[0]]
-    assert {10 * step.at_ms // space.window_ms for step in steps if not step.on} == set(range(10))
-    last_heal_s = max(step.at_ms / 1000 + parse_seconds(step.within or "0s", "") + step.for_ms / 1000 for step in steps)
-    assert parse_seconds(space.duration, "") - last_heal_s >= 0.199 * parse_seconds(scenario.duration, "")
+    drawn = [space.draw_trial(0, trial)[0] for trial in range(200)]
+    assert {10 * step.at_ms // space.window_ms for steps in drawn for step in steps if not step.on} == set(range(10))
+    for steps in drawn:
+        healed_ms = max(step.at_ms + 1000 * parse_seconds(step.within or "0s", "") + step.for_ms for step in steps)
+        assert round(1000 * parse_seconds(space.duration_of(steps), "") - healed_ms) >= space.window_ms / 5
 
 
 @pytest.mark.parametrize("kind", [name for name, spec in FAULTS.items() if spec.backends])
