@@ -385,6 +385,7 @@ class ScenarioRunner:
         if search is not None:
             arguments += [f"--trials={search.trials}", f"--max-faults={search.max_faults}"]
             arguments += ["--keep-majority"] * search.keep_majority
+            arguments.append("--workers=1")  # the dashboard's cluster is often on the same machine, and needs CPU
         else:
             arguments.append("--verbose")  # the page shows each step
         duration_s = parse_seconds(scenario.duration, "duration")

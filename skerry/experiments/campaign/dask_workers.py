@@ -6,6 +6,7 @@ as a nested function, which is pickled by value, and as bytes.
 
 from __future__ import annotations
 
+import asyncio
 import functools
 import io
 import logging
@@ -20,13 +21,16 @@ from urllib.parse import urlsplit
 import distributed
 from msgspec.structs import replace
 
+from chaos.trace.sentence import pluralise
 from cluster.identity.tls import is_loopback
 from skerry.errors import RunAborted, Unreachable, UsageError
 from skerry.experiments.campaign.files import run_with_files, unpack
 from skerry.experiments.campaign.processes import Files, ForkServers, Response, Task, installed_version, own_version
 from skerry.experiments.outside import printable
+from skerry.experiments.signals import abortable
 
 CONNECT_TIMEOUT_S: Final = 10.0
+RESPONSE_TIMEOUT_S: Final = 60.0
 REFRESH_S: Final = 1.0
 WAIT_S_MAX: Final = 300.0
 """How long a campaign waits without a worker. One that has died may be restarted."""
@@ -60,13 +64,14 @@ class DaskWorkers:
         with warnings.catch_warnings(action="ignore"):  # about a large graph, and advising to scatter
             self._inputs = self._client.submit(io.BytesIO, pickle.dumps(inputs), pure=False)
         self._threads: dict[str, int] = {}
+        self._checks: dict[str, Future[dict[str, str | Exception]]] = {}
         self._accepted: set[str] = set()
         self._refusals: dict[str, str] = {}
         self._allowed: dict[Future[Any], frozenset[str]] = {}
         """The workers that each task may run on."""
         self._refreshed_s = 0.0
         self._usable_at_s = time.monotonic()
-        self._has_results = False
+        self._slots: int | None = None
 
     @property
     def _usable(self) -> frozenset[str]:
@@ -76,39 +81,50 @@ class DaskWorkers:
         """See `Workers`. This also checks the workers that have joined."""
         if time.monotonic() >= self._refreshed_s + REFRESH_S:
             self._refresh()
-        if self._usable:
+        self._check_versions()
+        slots = sum(self._threads[worker] for worker in self._usable)
+        if slots != self._slots and (slots or not self._checks):
+            self._say(f"{pluralise(len(self._usable), 'Dask worker')} can run {pluralise(slots, 'trial')} at once")
+            self._slots = slots
+        if slots:
             self._usable_at_s = time.monotonic()
-        elif (self._refusals and not self._has_results) or time.monotonic() > self._usable_at_s + WAIT_S_MAX:
+            return min(slots, self._count or slots)
+        # A worker that was lost may be restarted, but one that was refused does not get better.
+        are_all_refused = self._refusals and not self._checks and self._accepted <= self._refusals.keys()
+        if are_all_refused or time.monotonic() > self._usable_at_s + WAIT_S_MAX:
             reasons = "; ".join(dict.fromkeys(self._refusals.values())) or f"none came within {WAIT_S_MAX:g} s"
             raise RunAborted(f"no worker at {self._address} can run the trials: {reasons}", hint=f"see {GUIDE}")
-        slots = sum(self._threads[worker] for worker in self._usable)
-        return min(slots, self._count or slots)
+        return 0
 
+    @abortable()
     def _refresh(self) -> None:
-        usable_before, is_first = self._usable, not self._refreshed_s
         try:
             if self._client.status != "running":
                 raise ConnectionError("the connection was lost")
-            self._threads = self._client.nthreads()
-            joined = [worker for worker in self._threads if worker not in (*self._accepted, *self._refusals)]
-            versions = self._client.run(installed_version, workers=joined, on_error="return") if joined else {}
+            self._threads = self._client.nthreads(callback_timeout=RESPONSE_TIMEOUT_S)
         except OSError as error:
             hint = "resume the campaign when it is back"
             raise Unreachable(f"the Dask scheduler at {self._address} does not respond: {error}", hint=hint) from None
-        for worker, version in versions.items():
-            if version == own_version():
-                self._accepted.add(worker)
-            elif isinstance(version, str):
-                self._refuse(worker, f"it has {version}, and not {own_version()}")
-            else:
-                self._refuse(worker, f"it could not load {own_version()}: {version}")
-        if is_first or self._usable != usable_before:
-            threads = sum(self._threads[worker] for worker in self._usable)
-            self._say(f"usable Dask workers: {len(self._usable)}, with {threads} threads in all")
         for future, allowed in list(self._allowed.items()):
             if allowed.isdisjoint(self._threads):  # Dask would wait for these workers for ever
                 self.stop(future)
         self._refreshed_s = time.monotonic()
+
+    def _check_versions(self) -> None:
+        """Ask each new worker for its version, without waiting for one that is slow or frozen."""
+        for worker in self._threads.keys() - {*self._accepted, *self._refusals, *self._checks}:
+            request = self._client.run(installed_version, workers=[worker], on_error="return", asynchronous=True)
+            request = asyncio.wait_for(request, RESPONSE_TIMEOUT_S)
+            self._checks[worker] = asyncio.run_coroutine_threadsafe(request, self._client.loop.asyncio_loop)
+        for worker in [worker for worker, check in self._checks.items() if check.done()]:
+            check = self._checks.pop(worker)
+            answer = check.exception() or check.result().get(worker)
+            if answer == own_version():
+                self._accepted.add(worker)
+            elif isinstance(answer, str):
+                self._refuse(worker, f"it has {answer}, and not {own_version()}")
+            else:
+                self._refuse(worker, f"it could not load {own_version()}: {str(answer) or 'no response'}")
 
     def _refuse(self, worker: str, reason: str) -> None:
         if worker not in self._refusals:
@@ -147,7 +163,6 @@ class DaskWorkers:
         if response.failure is not None:
             self._refuse(worker, str(response.failure.as_error()))
             return None
-        self._has_results = True
         return replace(response, files={})
 
     def close(self) -> None:

@@ -6,7 +6,7 @@ A campaign is thus written as a plain loop, and its result does not depend on wh
 from __future__ import annotations
 
 import concurrent.futures
-import os
+import math
 import pickle
 import threading
 import time
@@ -17,6 +17,7 @@ from functools import partial
 from itertools import chain, islice
 from typing import Any, Final, Generic, Protocol, TypeVar
 
+from agents.node.fingerprint import machine_cpu_millicores
 from skerry.errors import RunAborted
 from skerry.experiments.campaign.processes import POLL_S, ForkServers, Response, Task, own_version, respond
 from skerry.experiments.signals import INTERRUPTION
@@ -87,8 +88,8 @@ class LocalWorkers:
 
 
 def count_cores() -> int:
-    """Return the number of CPUs that this process may use."""
-    return len(os.sched_getaffinity(0))
+    """Return the number of CPUs that this process may use, also in a container with a quota."""
+    return math.ceil(machine_cpu_millicores() / 1000)
 
 
 class TrialPool(Generic[Key]):
