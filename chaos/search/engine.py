@@ -25,6 +25,7 @@ from chaos.search.results import PARTS, Finding, SearchState, Trial, describe_st
 from chaos.search.shrink import shrink
 from chaos.search.simplify import earlier_sync, fewer_targets, shorter
 from chaos.search.space import Space
+from chaos.verdict.assertions import SCOPE_NOTE
 
 SIMULATED_CANDIDATES_MAX: Final = 80
 LIVE_CANDIDATES_MAX: Final = 16
@@ -34,6 +35,7 @@ STARTS_MAX: Final = 3
 REASONS_MAX: Final = 20
 REACHED_MAX: Final = 20_000
 DRAWS_CACHED: Final = 20_000
+ASSERTIONS_NOTE: Final = f"The {SCOPE_NOTE}."
 
 Execute = Callable[[Schedule, int], Trial]
 """Runs a schedule with a seed. It may raise to stop the search, whose state then stays valid."""
@@ -150,6 +152,8 @@ class Search:
         state = self.state
         state.trials += 1
         state.passed += trial.verdict == "pass"
+        if trial.has_assertions and ASSERTIONS_NOTE not in state.notes:
+            state.notes.append(ASSERTIONS_NOTE)
         state.omitted += len(trial.schedule) - len(trial.injected)
         for command, count in trial.test_commands.items():
             state.test_commands[command] = state.test_commands.get(command, 0) + count

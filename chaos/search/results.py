@@ -69,6 +69,7 @@ class Trial(Struct, frozen=True, kw_only=True):
         taints_cluster: It violated an invariant on a cluster that later runs share, whose state may be damaged.
         unhealed: Describes a fault that may still be in place.
         reached: `Claim.is_reached` by name. A claim that was not reached does not count in `verdict`.
+        has_assertions: Whether the system reported any.
         syncs: See `RunResult.syncs`. Only the run without faults counts them.
     """
 
@@ -84,6 +85,7 @@ class Trial(Struct, frozen=True, kw_only=True):
     taints_cluster: bool = False
     unhealed: str = ""
     reached: dict[str, bool] = {}
+    has_assertions: bool = False
     syncs: dict[str, int] = {}
 
     @property

@@ -32,7 +32,7 @@ from chaos.search.results import (
 )
 from chaos.search.space import Space
 from chaos.system.suites.run import SUITE
-from chaos.verdict.claims import HEALED
+from chaos.verdict.claims import ASSERTIONS, HEALED
 from cluster.runtime.files import replace_file
 from cluster.runtime.trees import remove_tree
 from skerry.experiments.campaign.record import Record, open_record
@@ -214,6 +214,7 @@ class SearchDirectory:
             began=result.started_s is not None,
             injected=tuple(position for position in range(len(schedule)) if f"f{position + 1}" in result.injected),
             test_commands=result.test_commands if is_complete else dict.fromkeys(result.test_commands, 0),
+            has_assertions=any(claim.name == ASSERTIONS for claim in result.claims),
             syncs=result.syncs,
             taints_cluster=self._runner.reuses_cluster
             and any(invariant.ok is False for invariant in result.invariants),

@@ -1,4 +1,4 @@
-"""``skerry chaos ls|init|run|exec|sweep|search|faults|inject|heal|proxy``."""
+"""``skerry chaos ls|init|run|exec|sweep|search|judge|faults|inject|heal|proxy``."""
 
 from __future__ import annotations
 

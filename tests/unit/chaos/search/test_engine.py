@@ -151,6 +151,12 @@ def test_assertion_must_be_reached_in_some_run(needs, expected):
     assert ("Never satisfied: reachable: recovery" in summarize(state)) == (expected == "inconclusive")
 
 
+@pytest.mark.parametrize("has_assertions", [False, True])
+def test_result_says_which_processes_the_assertions_cover(has_assertions):
+    state = search(lambda _: PASSED | {"has_assertions": has_assertions}, trials=2)
+    assert "\n".join(summarize(state)).count("kept the SDK's environment variables") == has_assertions
+
+
 def search_syncs(syncs: dict[str, int], outcome: Callable[[int], dict], trials: int = 40, seed: int = 0) -> SearchState:
     """Search a single Redis. `outcome` gets the count of a kill at a sync, and all other trials pass."""
 
