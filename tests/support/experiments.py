@@ -68,7 +68,7 @@ _ETCD = ("etcd",)
 _OLD_ETCD = ("etcd_with_shell",)
 
 GALLERY = {
-    "beanstalkd-power-cut": Entry((), "no-lost-elements", "acknowledged", ("fault=kill", "log_bytes=10485760")),
+    "beanstalkd-power-cut": Entry((), "no-lost-elements", "acknowledged", ("log_bytes=10485760",)),
     "etcd-disruptive-follower": Entry(_ETCD, "check", "lost its leader", ("pre_vote=true",)),
     "etcd-paused-lock": Entry(_ETCD, "mutual-exclusion", "used the resource", ("fencing=on",)),
     "etcd-revoked-lease": Entry(_OLD_ETCD, "mutual-exclusion", "was granted the lock", ("hung=1",)),

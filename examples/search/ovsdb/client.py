@@ -85,6 +85,9 @@ def serve(reads: str) -> None:
             connection = connection or Connection()
             if op["f"] == "read":
                 op |= read(connection, op["key"], reads)
+            elif reads == "leader" and connection.is_leader():
+                # A write that cannot be committed makes the leader delay its reads, which hides stale ones.
+                op |= {"type": "fail", "error": "only followers get writes"}
             elif op["f"] == "write":
                 op |= write(connection, op["key"], op["value"])
             else:

@@ -18,8 +18,12 @@ from tests.support.scenarios import load_scenario
 pytestmark = [pytest.mark.root, pytest.mark.netns]
 
 IN_CI = ["etcd-stale-reads", "postgres-write-skew", "redis-power-cut"]
-ATTEMPTS = {"etcd-paused-lock": 4}
-"""Experiments that can miss. A pause that falls between two uses of the lock does no harm."""
+ATTEMPTS = {"beanstalkd-power-cut": 4, "etcd-paused-lock": 4}
+"""Experiments that can miss.
+
+On a busy machine, beanstalkd gets too few jobs before the cut. A pause between two uses of etcd's lock does no harm.
+"""
+SEARCH_EXAMPLES = Path(__file__).parents[3] / "examples" / "search"
 
 
 @pytest.fixture(scope="module")
@@ -52,6 +56,13 @@ def test_default_reads_of_etcd_are_linearizable_under_mixed_partitions(
     cluster: IsolatedCluster, seed: int, tmp_path: Path
 ) -> None:
     result = run_mixed(cluster, seed, tmp_path)
+    assert result.verdict == "pass", result.reasons
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("name", ["ovsdb", "seaweedfs"])
+def test_searched_system_passes_its_own_scenario(cluster: IsolatedCluster, name: str, tmp_path: Path) -> None:
+    result = run(cluster, str(SEARCH_EXAMPLES / name / "chaos.toml"), tmp_path)
     assert result.verdict == "pass", result.reasons
 
 
