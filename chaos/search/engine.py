@@ -49,13 +49,22 @@ class Search:
         space: The schedules to choose from.
         execute: Runs one schedule.
         say: Called with a line of progress after each run, when `state` includes that run.
+        time_left: Returns a suffix for the number of a trial, given how many trials remain.
     """
 
-    def __init__(self, state: SearchState, space: Space, execute: Execute, say: Callable[[str], None]) -> None:
+    def __init__(
+        self,
+        state: SearchState,
+        space: Space,
+        execute: Execute,
+        say: Callable[[str], None],
+        time_left: Callable[[int], str] = lambda _: "",
+    ) -> None:
         self.state = state
         self._options = state.options
         self._execute = execute
         self._say = say
+        self._time_left = time_left
         self._space = space
         # Each prediction lists the same trials again, and drawing one takes milliseconds.
         self._draw = lru_cache(DRAWS_CACHED)(partial(space.draw_trial, state.options.seed))
@@ -145,7 +154,8 @@ class Search:
                     self._space.sync_points.record(step, has_begun=not omitted)
                     if omitted:
                         self._draw.cache_clear()  # the target may have been given up
-            self._say(f"trial {state.trials}/{self._options.trials} ({kinds}): {_verdict(trial)}")
+            time_left = self._time_left(0 if trial.failed else self._options.trials - state.trials)
+            self._say(f"trial {state.trials}/{self._options.trials}{time_left} ({kinds}): {_verdict(trial)}")
         return state.finding
 
     def _count(self, trial: Trial) -> None:
@@ -249,7 +259,8 @@ class Search:
         change = _describe_change(finding.trial.schedule, schedule)
         if fails:
             finding.trial, finding.repeats, finding.failures = trial, 0, 0
-        self._say(f"shrinking, {'still fails' if fails else 'does not fail'} {change}")
+        otherwise = "is inconclusive" if trial.verdict == "unknown" else "does not fail"
+        self._say(f"shrinking, {'still fails' if fails else otherwise} {change}")
         return fails
 
 

@@ -95,9 +95,9 @@ class SearchDirectory:
         self._space = space
         self._runner = runner
         self._say = say
-        self._search = Search(self.state, space, self._execute, self._progress)
         experiment = Experiment(base, "", directory)
         self._runs: ScenarioRuns[_Key] = ScenarioRuns(runner, placement, [experiment], self._plan, directory, say)
+        self._search = Search(self.state, space, self._execute, self._progress, self._runs.time_left)
         self._started: Counter[tuple[Schedule, int]] = Counter()
         self._is_replaying = False
         self._deadline_s: float | None = None
@@ -141,8 +141,7 @@ class SearchDirectory:
     def _progress(self, line: str) -> None:
         if not self._is_replaying:
             self._publish()
-            is_searching = self.state.phase == "searching" and self.state.finding is None
-            self._say(line + self._runs.time_left(self.state.options.trials - self.state.trials if is_searching else 0))
+            self._say(line)
 
     def _execute(self, schedule: Schedule, seed: int) -> Trial:
         if (trial := self._record.replay()) is not None:
