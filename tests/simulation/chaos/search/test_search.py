@@ -111,7 +111,7 @@ def test_directory_of_a_search_is_protected(chaos, tmp_path):
 
 @pytest.mark.soak
 def test_star_stalls_although_a_replica_reaches_a_majority_and_mesh_does_not(chaos, tmp_path):
-    limits = ("--keep-majority", "--fault", "ring", "--fault", "isolate")  # as in the guide
+    limits = ("--keep-majority", "--fault", "ring", "--fault", "isolate", "--seed", "2")  # as in the guide
     assert chaos("search", EXAMPLE, "--backend", "sim", *limits, "--out", tmp_path / "star")[0] == 1
     finding = read_state(tmp_path / "star").finding
     assert finding.expectation == "unavailable_ms"
