@@ -17,7 +17,7 @@ PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 DEVELOPMENT = ["tests", "testbed", "benchmarks", "tools", "spec"]
 PRODUCT = [package for package in PYPROJECT["tool"]["importlinter"]["root_packages"] if package not in DEVELOPMENT]
 OUR_MODULES = {*PRODUCT, *DEVELOPMENT, "conformance"}  # tests/integration/qemu/conformance.py also runs on its own
-PRODUCT_EXTRAS = ["otel", "wasm", "ml"]
+PRODUCT_EXTRAS = ["dask", "otel", "wasm", "ml"]
 EXTRAS = PYPROJECT["project"]["optional-dependencies"]
 DISTRIBUTIONS = packages_distributions()
 

@@ -67,7 +67,7 @@ def test_pinned_clients_run_job_files_reads_and_locks_through_a_partition(chaos)
 
     ((directory, stored),) = list_runs(Path("runs"))
     written = {file.name for file in directory.iterdir()}
-    assert written == {"junit.xml", "report.html", "result.json", "scenario.toml", "trace"}
+    assert written == {"evidence.json", "junit.xml", "report.html", "result.json", "scenario.toml", "trace"}
     assert (stored.metrics, stored.backend) == (metrics, "sim")
     trace = read_trace(directory)
     binds = [event for event in trace.kind("place") if event.get("do") == "bind"]

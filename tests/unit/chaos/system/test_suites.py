@@ -194,7 +194,7 @@ def test_search_that_missed_a_command_is_inconclusive():
     options = SearchOptions(backend="proxy")
     state = SearchState(scenario="s", options=options, trials=1, passed=1, test_commands={PARALLEL: 3, FINALLY: 0})
     assert state.outcome == "inconclusive"
-    assert FINALLY in summarize(state)[1]
+    assert any(FINALLY in line for line in summarize(state))
 
 
 def test_failed_driver_ends_the_run_without_the_checks(run_suite):
