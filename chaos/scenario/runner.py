@@ -24,12 +24,12 @@ from chaos.progress import Detail, as_details
 from chaos.redaction import is_hiding
 from chaos.scenario.driven import DrivenTest
 from chaos.scenario.driver_protocol import Driver
-from chaos.scenario.early_end import ViolationWatch
-from chaos.scenario.evidence import CheckOutcome, FaultEvidence, RunEvidence, write_evidence
 from chaos.scenario.forced_stop import killing_if_interrupted
 from chaos.scenario.http_load import HttpLoadGenerator
 from chaos.scenario.interruption import Interrupted, Interruption
-from chaos.scenario.judgement import judge_run
+from chaos.scenario.judging.early_end import ViolationWatch
+from chaos.scenario.judging.evidence import CheckOutcome, FaultEvidence, RunEvidence, write_evidence
+from chaos.scenario.judging.judgement import judge_run
 from chaos.scenario.load import LoadGenerator
 from chaos.scenario.purge import purge_jobs
 from chaos.scenario.results import RunResult

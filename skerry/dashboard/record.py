@@ -10,7 +10,7 @@ from pathlib import Path
 
 from chaos.checkers.runner import check_trace, without_other_namespaces
 from chaos.report.pages.page import write_report
-from chaos.scenario.expectations import invariant_claims
+from chaos.scenario.judging.expectations import invariant_claims
 from chaos.scenario.metrics import metrics
 from chaos.scenario.results import REPORT_FILE, SCENARIO_FILE, TRACE_DIRECTORY, RunResult, write_result
 from chaos.trace.events import Trace

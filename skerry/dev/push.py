@@ -268,15 +268,15 @@ def _copy_unchanged(content: str, location: str, registry: LocalRegistry, refere
     return digest
 
 
-def _push_cached(key: str, registry: LocalRegistry, reference: ImageReference, push_anew: Callable[[], str]) -> str:
-    """Push an image from the shared cache, or else call `push_anew` and cache the result. Return its digest."""
+def _push_cached(key: str, registry: LocalRegistry, reference: ImageReference, push: Callable[[], str]) -> str:
+    """Push an image from the shared cache, or else call `push` and cache the result. Return its digest."""
     if not key or not registry.shared_dir:
-        return push_anew()
+        return push()
     cache, key = SharedCache(registry.shared_dir, registry.cache_bytes), f"pushed {key}"
     with suppress(OSError, PullFailed, PushFailed), _work_directory() as work:
         if asyncio.run(asyncio.wait_for(cache.restore(key, work), TIMEOUT_S)):
             return _copy(f"dir:{_SOURCE}", registry, reference, work)
-    digest = push_anew()
+    digest = push()
     with suppress(OSError, PullFailed, PushFailed), _work_directory() as work:
         pinned = registry.locate(replace(reference, tag="", digest=digest))
         _skopeo_copy(f"docker://{pinned}", f"dir:{_SOURCE}", registry, work)

@@ -24,9 +24,9 @@ from chaos.redaction import hide, hide_bytes, hiding
 from chaos.report.pages.junit import write_run_junit
 from chaos.report.pages.page import write_report
 from chaos.report.pages.report import run_headlines
-from chaos.scenario.check_command import apply_check
 from chaos.scenario.driver_protocol import Driver
 from chaos.scenario.interruption import Interrupted
+from chaos.scenario.judging.check_command import apply_check
 from chaos.scenario.live import ConvertedSystem
 from chaos.scenario.live import run_scenario as run_live
 from chaos.scenario.results import JUNIT_FILE, REPORT_FILE, SCENARIO_FILE, TRACE_DIRECTORY, RunResult, write_result

@@ -16,7 +16,7 @@ from tempfile import TemporaryDirectory, gettempdir
 from benchmarks.calibration.run import Score, run_bench
 from benchmarks.calibration.variants import VARIANTS
 from chaos.history.formats import CLIENTS_FILE
-from chaos.scenario.evidence import EVIDENCE_FILE
+from chaos.scenario.judging.evidence import EVIDENCE_FILE
 from chaos.scenario.results import RESULT_FILE, TRACE_DIRECTORY
 
 ARCHIVE = Path(__file__).with_name("saved_runs.tar.xz")

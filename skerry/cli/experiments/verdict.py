@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from chaos.history.wording import COLUMNS, draw_cycles, operation_rows
 from chaos.report.pages.report import run_headlines
 from chaos.report.story.headlines import HOST
-from chaos.scenario.judgement import judge_directory
+from chaos.scenario.judging.judgement import judge_directory
 from chaos.scenario.results import REPORT_FILE, RunResult
 from chaos.trace.reader import CAPTURE_FILE
 from chaos.trace.sentence import pluralise

@@ -21,7 +21,7 @@ from chaos.errors import ProxyRefused, SelectorUnresolved
 from chaos.faults.engine import Engine
 from chaos.faults.steps import ScheduledFault, Step
 from chaos.report.story.summary import explain_trace
-from chaos.scenario.judgement import ended_early
+from chaos.scenario.judging.judgement import ended_early
 from chaos.scenario.live import run_scenario
 from chaos.scenario.results import RunResult
 from chaos.scenario.schema import parse_scenario

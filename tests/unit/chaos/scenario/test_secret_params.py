@@ -18,7 +18,7 @@ from chaos.history.formats import write_histories
 from chaos.history.jepsen import Op
 from chaos.params import secrets_of, shown_values
 from chaos.redaction import cut_between_secrets, hide, hide_in, hiding, reveal_in, unhide
-from chaos.scenario import check_command
+from chaos.scenario.judging import check_command
 from chaos.scenario.schema import parse_scenario
 from chaos.scenario.writer import format_scenario, with_secret_references, without_secret_defaults
 from chaos.system.connections import excerpt

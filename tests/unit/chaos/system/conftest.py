@@ -14,9 +14,9 @@ from chaos.backends.protocols import (
 )
 from chaos.history.formats import CLIENTS_FILE, read_own_history
 from chaos.redaction import is_hiding
-from chaos.scenario.early_end import ViolationWatch
-from chaos.scenario.evidence import read_evidence
-from chaos.scenario.judgement import judge_run
+from chaos.scenario.judging.early_end import ViolationWatch
+from chaos.scenario.judging.evidence import read_evidence
+from chaos.scenario.judging.judgement import judge_run
 from chaos.scenario.runner import Run, evaluate_run
 from chaos.scenario.schema import parse_scenario
 from chaos.system import experiment, recent_crashes

@@ -11,8 +11,8 @@ from msgspec.structs import replace
 from agents.faults.assertions.records import AssertionReport, Record
 from chaos.backends.protocols import Completed
 from chaos.report.pages.report import run_headlines
-from chaos.scenario import early_end
-from chaos.scenario.check_command import apply_check
+from chaos.scenario.judging import early_end
+from chaos.scenario.judging.check_command import apply_check
 from chaos.trace.reader import read_trace
 from chaos.verdict.stalls import now_s
 from tests.support.fakes.system import (

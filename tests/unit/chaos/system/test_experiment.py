@@ -46,7 +46,7 @@ from chaos.history.models.base import Model
 from chaos.redaction import hiding
 from chaos.report.pages.junit import write_run_junit
 from chaos.report.pages.page import render
-from chaos.scenario import check_command
+from chaos.scenario.judging import check_command
 from chaos.scenario.load import LoadGenerator
 from chaos.scenario.results import RunResult
 from chaos.system import experiment, pool

@@ -9,7 +9,7 @@ import pytest
 
 from chaos.checkers import CHECKERS, Finding
 from chaos.checkers.runner import CheckResult
-from chaos.scenario.expectations import TIMED_INVARIANTS, budget_claim, invariant_claims
+from chaos.scenario.judging.expectations import TIMED_INVARIANTS, budget_claim, invariant_claims
 from chaos.verdict import stalls
 from chaos.verdict.stalls import Deadline, StallMeter, now_s
 from tests.support.virtual_loop import run_virtually

@@ -13,7 +13,7 @@ from random import Random
 import pytest
 
 from benchmarks.calibration.variants import VARIANTS
-from chaos.scenario import evidence, judgement
+from chaos.scenario.judging import evidence, judgement
 from chaos.scenario.runner import Run
 from chaos.verdict.exits import MemberExits
 from cluster.errors import SkerryError

@@ -18,9 +18,9 @@ from chaos.backends.protocols import failed_starts
 from chaos.faults.proof import Proof
 from chaos.faults.steps import ScheduledFault
 from chaos.history.jepsen import Op
+from chaos.scenario.judging.system import judge_system
 from chaos.system.evidence import SystemEvidence
 from chaos.system.experiment import SystemExperiment
-from chaos.system.judgement import judge_system
 from chaos.system.recent_crashes import SETTLE_S
 from chaos.trace.events import Event, Trace
 from chaos.trace.writes import load_note

@@ -15,8 +15,8 @@ from msgspec.structs import replace
 from chaos.errors import RunDirectoryError
 from chaos.history.formats import CLIENTS_FILE
 from chaos.redaction import hide, private_history_file
-from chaos.scenario.evidence import CheckOutcome, read_evidence, write_evidence
 from chaos.scenario.interruption import Interrupted, Interruption
+from chaos.scenario.judging.evidence import CheckOutcome, read_evidence, write_evidence
 from chaos.scenario.results import RunResult
 from chaos.system.connections import excerpt
 from chaos.verdict.claims import CHECK, COMPLETE_HISTORY, INTERRUPTED, STEPS, UNDISTURBED, Claim

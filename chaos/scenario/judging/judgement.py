@@ -16,14 +16,14 @@ from chaos.faults.proof import idle_cuts
 from chaos.history.check import MODELS
 from chaos.history.formats import CLIENTS_FILE, read_own_history
 from chaos.history.jepsen import Op, Verdict
-from chaos.scenario.check_command import with_check
 from chaos.scenario.client_metrics import CLIENT_RECOVERY, client_recoveries, with_recovery
-from chaos.scenario.evidence import RunEvidence, read_evidence
-from chaos.scenario.expectations import INVARIANTS, budget_claim, invariant_claims, stall_behind_elections
+from chaos.scenario.judging.check_command import with_check
+from chaos.scenario.judging.evidence import RunEvidence, read_evidence
+from chaos.scenario.judging.expectations import INVARIANTS, budget_claim, invariant_claims, stall_behind_elections
+from chaos.scenario.judging.system import judge_system
 from chaos.scenario.metrics import metrics, recovery, sides, sometimes, system_sometimes
 from chaos.scenario.recovery import Recovery
 from chaos.scenario.results import TRACE_DIRECTORY, RunResult, read_result
-from chaos.system.judgement import judge_system
 from chaos.trace.clock import never_started
 from chaos.trace.events import Trace
 from chaos.trace.faults import RESTART, fault_intervals
