@@ -79,6 +79,13 @@ def _build(build: Build, say: Callable[[str], None], *, is_quiet: bool) -> None:
         announcement.cancel()
 
 
+def build_images(builds: Sequence[Build], say: Callable[[str], None]) -> None:
+    """Build images, and show Docker's output only if that fails. Raises UsageError without Docker, and PushFailed."""
+    for build in dict.fromkeys(builds):
+        require("docker")
+        _build(build, say, is_quiet=True)
+
+
 def export_images(
     sources: Sequence[str],
     builds: Sequence[Build],
@@ -99,9 +106,7 @@ def export_images(
         UsageError: A source is invalid, or a program is missing.
         PushFailed: A build or an export failed.
     """
-    for build in dict.fromkeys(builds):
-        require("docker")
-        _build(build, say, is_quiet=True)
+    build_images(builds, say)
     of_suite = filter(is_local_image, (request.image for request in image_requests(suite_jobs)))
     names = dict.fromkeys((*of_suite, *sources, *(build.image for build in builds)))  # the last push of a name wins
     return tuple(str(export(name, directory)) for name in names)

@@ -111,7 +111,7 @@ def push_if_local(registry: LocalRegistry, image: str, architecture: str = "") -
     target = digest_alias(reference) if reference.digest else reference
     try:
         with _work_directory() as work:
-            if not (id := _inspect(reference, "Id", work).removeprefix("sha256:")):
+            if not (id := _inspect(reference, "{{.Id}}", work).removeprefix("sha256:")):
                 return None
             by_id = ImageReference(DOCKER_HUB, _BY_ID, id + architecture)
 
@@ -135,7 +135,8 @@ def export(source: str, directory: Path) -> Path:
             return Path(source).absolute()
         require("docker")
         reference = _parse_name(source)
-        name = hashlib.sha256(f"{reference} {_inspect(reference, 'Id', work)}".encode()).hexdigest()[:16]
+        id = _inspect(reference, "{{.Id}}", work)
+        name = hashlib.sha256(f"{reference} {id}".encode()).hexdigest()[:16]
         if not (archive := directory / f"{name}.tar").exists():
             _save(str(reference), work)
             shutil.move(work / _SOURCE, archive)
@@ -145,9 +146,20 @@ def export(source: str, directory: Path) -> Path:
 def is_local_image(image: str) -> bool:
     """Return whether Docker runs on this machine, and has an image."""
     try:
-        return bool(_inspect(_parse_name(image), "Id", Path()))
+        return bool(_inspect(_parse_name(image), "{{.Id}}", Path()))
     except (OSError, PushFailed, UsageError):
         return False
+
+
+def describe_content(source: str) -> str:
+    """Return a text that changes with the content of a `source` of `push`, or "" if this machine does not have it."""
+    try:
+        if os.path.exists(source):
+            return _hash_of(Path(source, "index.json") if os.path.isdir(source) else Path(source))
+        # With containerd's store, the ID covers the build's attestation, which is new even if all steps were cached.
+        return _inspect(_parse_name(source), "{{.RootFS}}{{json .Config}}", Path())
+    except (OSError, PushFailed, UsageError):
+        return ""
 
 
 def local_image_mentions(image: str, text: str) -> bool:
@@ -163,7 +175,7 @@ def local_image_mentions(image: str, text: str) -> bool:
 
 def docker_architecture(reference: ImageReference) -> str:
     """Return the architecture of the local Docker's image, or "" if it has none of this name. Raises PushFailed."""
-    return _inspect(reference, "Architecture", Path.cwd())
+    return _inspect(reference, "{{.Architecture}}", Path.cwd())
 
 
 def _save(image: str, work: Path, architecture: str = "") -> None:
@@ -182,9 +194,9 @@ def _save(image: str, work: Path, architecture: str = "") -> None:
     save()
 
 
-def _inspect(reference: ImageReference, field: str, work: Path) -> str:
-    """Return a field of an image of the local Docker, or "" if it has none of this name."""
-    command = ["docker", "image", "inspect", "--format={{." + field + "}}", str(reference)]
+def _inspect(reference: ImageReference, template: str, work: Path) -> str:
+    """Return a Go template's text for an image of the local Docker, or "" if it has none of this name."""
+    command = ["docker", "image", "inspect", f"--format={template}", str(reference)]
     try:
         printed = _run(command, work, "is Docker running?")
     except PushFailed as error:

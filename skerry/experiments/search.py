@@ -114,6 +114,7 @@ class SearchDirectory:
         with open_record(self._directory / TRIALS_FILE, Trial) as self._record, self._runs:
             self._check_record()
             try:
+                self._runs.check_sources()
                 self._search.run()
                 self._is_replaying = False
             except _OutOfTime:

@@ -124,7 +124,7 @@ def read_evidence(directory: Path) -> RunEvidence:
     """
     file = directory / EVIDENCE_FILE
     if not file.is_file():  # opening a FIFO would block
-        hint = "pass the directory of one run; a run that ended without a verdict has none, nor has one of Skerry 0.3"
+        hint = "pass one run, such as runs/NUMBER of a search; a run without a verdict has none, nor a pass on Dask"
         raise RunDirectoryError(f"{directory} has no {EVIDENCE_FILE}", hint=hint)
     try:
         with file.open("rb") as stream:

@@ -21,7 +21,6 @@ from chaos.redaction import hiding
 from chaos.scenario.live import ConvertedSystem, new_run_id
 from chaos.scenario.results import RESULT_FILE, RUNS, RunResult, prepare_run_directory, write_result
 from chaos.scenario.runner import Progress, no_progress
-from chaos.scenario.schema import Scenario
 from chaos.scenario.writer import format_scenario
 from chaos.search.results import STATE_FILE
 from cluster.runtime.trees import remove_tree
@@ -32,6 +31,7 @@ from skerry.experiments.campaign.files import under
 from skerry.experiments.campaign.pool import Pace, TrialPool
 from skerry.experiments.campaign.processes import Stopped
 from skerry.experiments.campaign.record import CAMPAIGN_FILE, check_not_started, open_campaign
+from skerry.experiments.campaign.sources import check_sources, map_files, named_paths
 from skerry.experiments.campaign.workers import Placement
 from skerry.experiments.runs import Experiment, Runner
 from skerry.experiments.signals import INTERRUPTION, abortable, deferring_signals
@@ -89,7 +89,7 @@ class RunTask(Struct, frozen=True):
 
         with hiding(secrets_of(self.planned.experiment.scenario.params).values()):
             _check_programs(self.converted)
-        scenario = _map_files(self.planned.experiment, relocate)
+        scenario = map_files(self.planned.experiment, relocate)
         if scenario.expect.check_directory:  # it may have no files
             Path(scenario.expect.check_directory).mkdir(parents=True, exist_ok=True)
         planned = replace(
@@ -122,30 +122,9 @@ def _check_programs(converted: ConvertedSystem) -> None:
             raise RunAborted(f"the program {program} is not installed", hint="install it, or give the job an image")
 
 
-def _map_files(experiment: Experiment, change: Callable[[str], str]) -> Scenario:
-    """Return the scenario with `change` applied to each path that a run with a converted system still reads."""
-    scenario = experiment.scenario
-    load, system, expect = scenario.load, scenario.system, scenario.expect
-    if expect.check is not None:
-        expect = replace(expect, check_directory=change(expect.check_directory or str(experiment.home)))
-    http = replace(load.http, file=change(load.http.file)) if load.http and load.http.file else load.http
-    scenario = replace(scenario, load=replace(load, files=tuple(map(change, load.files)), http=http), expect=expect)
-    if system is None:
-        return replace(scenario, at=tuple(replace(step, file=step.file and change(step.file)) for step in scenario.at))
-    system = replace(system, files=tuple(map(change, system.files)), scripts=tuple(map(change, system.scripts)))
-    return replace(scenario, system=system)
-
-
 def _input_files(task: RunTask) -> Iterator[Path]:
     """Yield the files that a worker needs."""
-    paths = list(task.images)
-
-    def note(path: str) -> str:
-        paths.append(path)
-        return path
-
-    _map_files(task.planned.experiment, note)
-    for path in map(Path, paths):
+    for path in (*map(Path, task.images), *named_paths(task.planned.experiment)):
         yield from _files_in(path) if path.is_dir() else [path]
 
 
@@ -187,6 +166,7 @@ class ScenarioRuns(Generic[Key], contextlib.AbstractContextManager["ScenarioRuns
         self._placement = placement
         self._experiments = experiments
         self._plan = plan
+        self._directory = directory
         self._unfinished = directory / UNFINISHED_DIRECTORY
         self._say = say
         self._pace = Pace()
@@ -198,6 +178,11 @@ class ScenarioRuns(Generic[Key], contextlib.AbstractContextManager["ScenarioRuns
         self._stack.close()
         if error_type is None or not issubclass(error_type, Exception):  # an error may refer to a run's logs
             remove_tree(self._unfinished, ignore_errors=True)
+
+    @abortable()
+    def check_sources(self) -> None:
+        """See `check_sources`. Call this before the first trial."""
+        check_sources(self._directory, self._experiments, self._runner.images, self._say)
 
     def result(self, key: Key, upcoming: Iterable[Key], directory: Path) -> RunResult:
         """Run a trial, and put its files into a new directory. Otherwise like `TrialPool.result` and `Runner.run`."""
@@ -295,6 +280,7 @@ class RunSeries(Struct, frozen=True):
             ScenarioRuns(self.runner, self.placement, variants, plan, self.directory, say) as runs,
             contextlib.suppress(KeyboardInterrupt),  # the caller reports the runs so far
         ):
+            runs.check_sources()
             for number, ((variant, seed), directory) in enumerate(zip(keys, directories, strict=True), 1):
                 if (result := record.replay()) is None:
                     remove_tree(directory, ignore_errors=True)  # left by a run that was interrupted

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import subprocess
 from pathlib import Path
 
@@ -31,7 +32,7 @@ def docker_calls(arguments: str, project: Path, on_pause: str = ":") -> list[str
     docker.chmod(0o700)
     calls.touch()
     program = f'{FUNCTIONS}\n{SETUP}\nsleep() {{ :; }}\nrun_request "$@" 3>&2'
-    words = arguments.replace("HERE", str(project)).split()
+    words = shlex.split(arguments.replace("HERE", str(project)))
     done = subprocess.run(["bash", "-c", program, "skerry", *words], cwd=project, capture_output=True, text=True)
     assert done.returncode in (0, 126), done.stderr
     return calls.read_text().splitlines()
@@ -72,6 +73,7 @@ def test_interrupted_container_stays_paused_until_its_build_has_ended(tmp_path: 
         "image save redis:7",
         "image save --platform=linux/arm64 redis:7",
         "image inspect --format={{.Architecture}} redis:7",
+        "image inspect '--format={{.RootFS}}{{json .Config}}' redis:7",
         f"image pull --platform=linux/amd64 a.example/b@sha256:{'0' * 64}",
         "image pull registry.example:5000/team/my_app:7.0-RC1",
     ],

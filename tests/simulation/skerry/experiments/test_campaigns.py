@@ -87,3 +87,15 @@ def test_parallel_runs_resume_after_a_signal(scenario, tmp_path, number):
         (seed, "pass") for seed in range(6)
     ]
     assert sorted(path.name for path in out.iterdir() if path.is_dir()) == [f"seed-{seed}" for seed in range(6)]
+
+
+@pytest.mark.parametrize("command", [("run", "--runs=2"), ("search", "--trials=1")])
+def test_campaign_does_not_resume_with_a_changed_file(scenario, tmp_path, capsys, command):
+    Path(scenario).write_text(SCENARIO + 'load.files = ["web.toml"]')
+    (tmp_path / "web.toml").write_text('name = "web"\ncommand = ["sleep", "600"]')
+    arguments = ["chaos", *command, scenario, "--backend=sim", "--workers=1"]
+    assert run([*arguments, f"--out={tmp_path / 'out'}"]) == 0
+    (tmp_path / "web.toml").write_text('name = "web"\ncommand = ["false"]')
+    arguments = arguments if command[0] == "run" else ["chaos", "search"]
+    assert run([*arguments, f"--resume={tmp_path / 'out'}"]) == 2
+    assert "web.toml has changed" in capsys.readouterr().err
