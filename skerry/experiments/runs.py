@@ -7,7 +7,7 @@ import contextlib
 import os
 import shutil
 import statistics
-from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Collection, Coroutine, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -149,6 +149,18 @@ def prepare(
     return Experiment(scenario, without_secret_defaults(text, scenario.params), home, warnings, outside)
 
 
+@contextlib.contextmanager
+def hiding_secrets(scenario: Scenario) -> Iterator[None]:
+    """Hide a scenario's secrets. Its check command still gets them, in the `private_history_file`."""
+    secrets = secrets_of(scenario.params).values()
+    with contextlib.ExitStack() as stack:
+        history_file = None
+        if secrets and scenario.expect.check is not None:
+            history_file = stack.enter_context(temporary.private_directory("skerry-history-")) / CLIENTS_FILE
+        stack.enter_context(hiding(secrets, history_file=history_file))
+        yield
+
+
 class Runner:
     """Run experiments on one backend.
 
@@ -162,6 +174,7 @@ class Runner:
     Attributes:
         driver: The test that drives the next run, if any.
         converted: The system of the next run, if it has been read already. `images` then has its builds too.
+        defers_check: Whether to leave ``expect.check`` to a later call of `finish`.
         is_verbose: Whether to say each `Detail`, and to show the output of builds that succeed.
     """
 
@@ -170,6 +183,7 @@ class Runner:
     ) -> None:
         self.driver: Driver | None = None
         self.converted: ConvertedSystem | None = None
+        self.defers_check = False
         self.is_verbose = True
         self._home = home
         self.backend = backend
@@ -196,12 +210,7 @@ class Runner:
         Under `deferring_signals`, an interrupted run returns a result too. After an error, the evidence so far gets a
         report before the error is raised.
         """
-        secrets = secrets_of(experiment.scenario.params).values()
-        with contextlib.ExitStack() as stack:
-            history_file = None
-            if secrets and experiment.scenario.expect.check is not None:
-                history_file = stack.enter_context(temporary.private_directory("skerry-history-")) / CLIENTS_FILE
-            stack.enter_context(hiding(secrets, history_file=history_file))
+        with hiding_secrets(experiment.scenario):
             return self._run(experiment, seed, directory, no_report_for)
 
     def _run(self, experiment: Experiment, seed: int, directory: Path, no_report_for: Collection[str]) -> RunResult:
@@ -220,9 +229,9 @@ class Runner:
                 tracer.emit("note", text=INTERRUPTED)
         except Exception as error:
             if any(traces.glob("*.jsonl")):
-                self._finish(experiment, _unjudged(scenario, _describe_failure(error)), seed, directory, ())
+                self.finish(experiment, _unjudged(scenario, _describe_failure(error)), seed, directory, ())
             raise
-        return self._finish(experiment, result, seed, directory, no_report_for)
+        return self.finish(experiment, result, seed, directory, no_report_for)
 
     def _execute(self, scenario: Scenario, seed: int, directory: Path) -> RunResult:
         traces = directory / TRACE_DIRECTORY
@@ -236,16 +245,16 @@ class Runner:
         with temporary.private_directory("skerry-trace-") as downloads:
             return self._run_live(scenario, seed, self._connect(downloads), traces)
 
-    def _finish(
+    def finish(
         self, experiment: Experiment, result: RunResult, seed: int, directory: Path, no_report_for: Collection[str]
     ) -> RunResult:
-        """Apply the user's check, and write the report and the result."""
+        """Apply the user's check, and write the report and the result. Call this under `hiding_secrets`."""
         scenario, traces = experiment.scenario, directory / TRACE_DIRECTORY
         result = replace(
             result, backend=self.backend, seed=seed, trace=str(traces), report=str(directory / REPORT_FILE)
         )
         # A run that never began leaves nothing to judge, and must not be accused of that.
-        if scenario.expect.check is not None and result.started_s is not None:
+        if scenario.expect.check is not None and result.started_s is not None and not self.defers_check:
             home = Path(scenario.expect.check_directory or experiment.home)
             result = asyncio.run(self._check(result, scenario.expect.check, home, directory))
         result = result.without_secrets()

@@ -7,6 +7,7 @@ import hashlib
 import time
 from collections import Counter
 from collections.abc import Iterator
+from itertools import takewhile
 from pathlib import Path
 
 import msgspec
@@ -104,7 +105,7 @@ class SearchDirectory:
         self._published: Trial | None = None
 
     def run(self, time_limit_s: float | None) -> None:
-        """Search until the result is final, or until a run ends after the time limit.
+        """Search until the result is final, or until the runs that began within the time limit have ended.
 
         Raises:
             SkerryError: The directory is in use, its record does not fit, or a run could not be carried out.
@@ -152,15 +153,18 @@ class SearchDirectory:
             return trial
         self._is_replaying = False
         self._publish()
+        key, upcoming = (schedule, seed, self._started[schedule, seed]), self._upcoming()
         if self._deadline_s is not None and time.monotonic() >= self._deadline_s:
-            raise _OutOfTime
+            # Those that have started still count. Failing ones end early, so they are often among them.
+            if not self._runs.has_started(key):
+                raise _OutOfTime
+            upcoming = takewhile(self._runs.has_started, upcoming)
         if INTERRUPTION.is_requested:
             raise KeyboardInterrupt
         directory = self._run_directory(self.state.runs)
         remove_tree(directory, ignore_errors=True)  # left by a run that was interrupted
-        key = schedule, seed, self._started[schedule, seed]
         self._started[schedule, seed] += 1
-        result = self._runs.result(key, self._upcoming(), directory)
+        result = self._runs.result(key, upcoming, directory)
         if result.interrupted:  # it is not recorded, so a resumed search repeats it
             self._say(f"the interrupted run ({result.verdict}) is in {directory} until the search is resumed")
             raise KeyboardInterrupt

@@ -623,7 +623,7 @@ def sweep_scenario(scenario: str, vary: str, seeds: int, metrics: tuple[str, ...
 @click.option(
     "--trials", type=click.IntRange(1, 100_000), default=100, show_default=True, help="Most schedules to try."
 )
-@click.option("--time-limit", metavar="DURATION", help="End after the first run past this time, such as 20m or 8h.")
+@click.option("--time-limit", metavar="DURATION", help="Finish the runs under way after this time, such as 20m or 8h.")
 @click.option(
     "--repeats",
     type=click.IntRange(1, 100),

@@ -38,7 +38,7 @@ def pack_inputs(paths: Iterable[Path]) -> Files:
                 if size_bytes > SENT_BYTES_MAX or len(files) >= FILES_MAX:
                     raise UsageError(
                         f"with {path}, the trials need more than {SENT_BYTES_MAX >> 30} GiB or {FILES_MAX:,} files",
-                        hint="put the images into a registry, and expect.check's files into a directory of their own",
+                        hint="put the images into a registry",
                     )
                 files[name] = _read(path)
         except OSError as error:
@@ -92,6 +92,8 @@ def run_with_files(pickled_task: bytes, inputs: bytes) -> Response:
         if response.failure is not None:
             hint = response.failure.hint.replace(str(root), "")  # so that it names the logs that the user gets
             response = replace(response, failure=replace(response.failure, hint=hint))
-        if task.directory is None or response.lost:
+        if response.lost:  # a partial result would refer to files that stay here
+            return replace(response, result=None)
+        if task.directory is None:
             return response
         return replace(response, files=pack_outputs(under(root, task.directory)))

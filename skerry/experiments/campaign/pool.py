@@ -135,19 +135,30 @@ class TrialPool(Generic[Key]):
                 break
             self._collect()
         while key in self._running:  # only after an interruption
-            self._discard_all_but({key})
+            self._stop_all_but({key})
             self._workers.stop(self._running[key][0])
             self._collect()
         self._losses.pop(key, None)
         return _unwrap(self._finished.pop(key, Response()))
 
+    def has_started(self, key: Key) -> bool:
+        """Return whether a trial is running, or has a result that nobody has asked for."""
+        return key in self._running or key in self._finished
+
+    def unclaimed_results(self) -> list[Any]:
+        """Return the results of the trials that have ended ahead of their turn."""
+        return [done.result for done in self._finished.values() if done.result is not None and not done.lost]
+
     def close(self) -> None:
         """Stop the trials that still run, and wait for their clean-up."""
-        self._discard_all_but(set())
+        self._stop_all_but(set())
         self._workers.close()
 
     def _discard_all_but(self, wanted: set[Key]) -> None:
         self._finished = {key: response for key, response in self._finished.items() if key in wanted}
+        self._stop_all_but(wanted)
+
+    def _stop_all_but(self, wanted: set[Key]) -> None:
         for key in [key for key in self._running if key not in wanted]:
             future, _ = self._running.pop(key)
             self._workers.stop(future)

@@ -17,23 +17,23 @@ from msgspec.structs import replace
 
 from agents.sandboxer.drivers.process import DEFAULT_PATH
 from chaos.params import secrets_of
-from chaos.redaction import hiding
+from chaos.redaction import hiding, private_history_file
 from chaos.scenario.live import ConvertedSystem, new_run_id
-from chaos.scenario.results import RESULT_FILE, RUNS, RunResult, prepare_run_directory, write_result
+from chaos.scenario.results import RunResult, prepare_run_directory, write_result
 from chaos.scenario.runner import Progress, no_progress
 from chaos.scenario.writer import format_scenario
-from chaos.search.results import STATE_FILE
+from chaos.verdict.claims import CHECK, Claim
 from cluster.runtime.trees import remove_tree
 from skerry.dev.build import containers_of, export_images
 from skerry.dev.temporary import private_directory
-from skerry.errors import RunAborted, UsageError
-from skerry.experiments.campaign.files import under
+from skerry.errors import RunAborted
+from skerry.experiments.campaign.files import OMITTED_FILE, under
 from skerry.experiments.campaign.pool import Pace, TrialPool
 from skerry.experiments.campaign.processes import Stopped
-from skerry.experiments.campaign.record import CAMPAIGN_FILE, check_not_started, open_campaign
+from skerry.experiments.campaign.record import check_not_started, open_campaign
 from skerry.experiments.campaign.sources import check_sources, map_files, named_paths
 from skerry.experiments.campaign.workers import Placement
-from skerry.experiments.runs import Experiment, Runner
+from skerry.experiments.runs import Experiment, Runner, hiding_secrets
 from skerry.experiments.signals import INTERRUPTION, abortable, deferring_signals
 
 UNFINISHED_DIRECTORY: Final = "unfinished-trials"
@@ -64,6 +64,7 @@ class RunTask(Struct, frozen=True):
     converted: ConvertedSystem
     images: tuple[str, ...]
     directory: Path
+    defers_check: bool = False
 
     needs_other_hash_seed = False
 
@@ -71,7 +72,7 @@ class RunTask(Struct, frozen=True):
         """See `Task`."""
         planned, result = self.planned, None
         runner = Runner(self.backend, None, no_progress, self.images)
-        runner.converted = self.converted
+        runner.converted, runner.defers_check = self.converted, self.defers_check
         exit_if_stuck = partial(faulthandler.dump_traceback_later, STOP_S_MAX, exit=True, file=2)
         try:
             with deferring_signals(), INTERRUPTION.calling(exit_if_stuck):
@@ -81,27 +82,56 @@ class RunTask(Struct, frozen=True):
             raise Stopped(result) from None
         return result
 
-    def run_under(self, root: Path) -> RunResult:
-        """See `Task`. A run that passes returns only its result."""
+    def run_under(self, root: Path) -> RunResult | UncheckedRun:
+        """See `Task`. A run that has passed returns only its result."""
 
         def relocate(path: str) -> str:
             return str(under(root, path))
 
-        with hiding(secrets_of(self.planned.experiment.scenario.params).values()):
-            _check_programs(self.converted)
-        scenario = map_files(self.planned.experiment, relocate)
-        if scenario.expect.check_directory:  # it may have no files
-            Path(scenario.expect.check_directory).mkdir(parents=True, exist_ok=True)
+        experiment, directory = self.planned.experiment, under(root, self.directory)
+        has_check = experiment.scenario.expect.check is not None
         planned = replace(
             self.planned,
-            experiment=replace(self.planned.experiment, scenario=scenario),
-            no_report_for=("pass", *self.planned.no_report_for),
+            experiment=replace(experiment, scenario=map_files(experiment.scenario, relocate)),
+            no_report_for=("pass", "unknown", "fail") if has_check else ("pass", *self.planned.no_report_for),
         )
-        directory = under(root, self.directory)
-        result = replace(self, planned=planned, images=tuple(map(relocate, self.images)), directory=directory).run()
+        images = tuple(map(relocate, self.images))
+        with hiding_secrets(experiment.scenario):
+            _check_programs(self.converted)
+            result = replace(self, planned=planned, images=images, directory=directory, defers_check=True).run()
+            result = _moved(result, self.directory)
+            if has_check:
+                file = private_history_file()
+                return UncheckedRun(result, file.read_bytes() if file and file.exists() else None)
         if result.verdict == "pass":
             remove_tree(directory)
-        return _moved(result, self.directory)
+        return result
+
+
+class UncheckedRun(Struct, frozen=True):
+    """A run from another machine, to which ``expect.check`` has yet to be applied.
+
+    Nobody can tell which files and programs a shell command needs. And without one of them, a check such as
+    ``! grep --file=forbidden.txt`` passes. So it runs on the user's machine.
+
+    Attributes:
+        private_history: The content of the `private_history_file`, if there was one.
+    """
+
+    result: RunResult
+    private_history: bytes | None
+
+    def finish(self, runner: Runner, planned: PlannedRun, directory: Path) -> RunResult:
+        """Apply the check to the run's files in `directory`, and write the report."""
+        experiment, result, scenario = planned.experiment, self.result, planned.experiment.scenario
+        if (directory / OMITTED_FILE).exists():
+            claim = Claim(CHECK, "safety", "undecided", f"the check lacks the files in {OMITTED_FILE}")
+            result = result.with_claims((claim, *result.claims))
+            experiment = replace(experiment, scenario=replace(scenario, expect=replace(scenario.expect, check=None)))
+        with hiding_secrets(scenario):
+            if (file := private_history_file()) and self.private_history is not None:
+                file.write_bytes(self.private_history)
+            return runner.finish(experiment, result, planned.seed, directory, planned.no_report_for)
 
 
 def _moved(result: RunResult, directory: Path) -> RunResult:
@@ -124,21 +154,9 @@ def _check_programs(converted: ConvertedSystem) -> None:
 
 def _input_files(task: RunTask) -> Iterator[Path]:
     """Yield the files that a worker needs."""
-    for path in (*map(Path, task.images), *named_paths(task.planned.experiment)):
-        yield from _files_in(path) if path.is_dir() else [path]
-
-
-def _files_in(top: Path) -> Iterator[Path]:
-    """Yield the files of an image's layout, or those that a check may read: no hidden ones, and no earlier results."""
-    if Path.home().resolve().is_relative_to(top.resolve()):
-        hint = "put the files of expect.check into a directory of their own, and set expect.check_directory"
-        raise UsageError(f"the workers would get all of {top}", hint=hint)
-    for directory, subdirectories, names in os.walk(top):
-        is_result = directory != str(top) and not {RESULT_FILE, STATE_FILE, CAMPAIGN_FILE}.isdisjoint(names)
-        subdirectories[:] = [name for name in subdirectories if not (is_result or name == RUNS or name.startswith("."))]
-        paths = (Path(directory, name) for name in names if not (is_result or name.startswith(".")))
-        # A link in someone else's project could lead to any of the user's files.
-        yield from (path for path in paths if path.is_file() and path.resolve().is_relative_to(top.resolve()))
+    yield from named_paths(task.planned.experiment.scenario)
+    for image in map(Path, task.images):
+        yield from filter(Path.is_file, image.rglob("*")) if image.is_dir() else [image]
 
 
 class ScenarioRuns(Generic[Key], contextlib.AbstractContextManager["ScenarioRuns[Key]"]):
@@ -175,9 +193,24 @@ class ScenarioRuns(Generic[Key], contextlib.AbstractContextManager["ScenarioRuns
         self._stack = contextlib.ExitStack()
 
     def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
+        if self._pool is not None and INTERRUPTION.is_requested:
+            self._keep_uncounted_failure(self._pool.unclaimed_results())
         self._stack.close()
         if error_type is None or not issubclass(error_type, Exception):  # an error may refer to a run's logs
             remove_tree(self._unfinished, ignore_errors=True)
+
+    def _keep_uncounted_failure(self, runs: Iterable[RunResult | UncheckedRun]) -> None:
+        """A failing run ends early, so it overtakes the others. It may not fail again when the campaign is resumed."""
+        results = (run.result if isinstance(run, UncheckedRun) else run for run in runs)
+        if failure := next((result for result in results if result.verdict == "fail"), None):
+            unfinished = Path(failure.trace).parent
+            directory = unfinished.rename(self._directory / f"uncounted-{unfinished.name}")
+            write_result(directory, _moved(failure, directory))
+            self._say(f"warning: a later trial has already failed ({', '.join(failure.failed)}); see {directory}")
+
+    def has_started(self, key: Key) -> bool:
+        """Return whether a trial was started ahead of its turn."""
+        return self._pool is not None and self._pool.has_started(key)
 
     @abortable()
     def check_sources(self) -> None:
@@ -192,9 +225,12 @@ class ScenarioRuns(Generic[Key], contextlib.AbstractContextManager["ScenarioRuns
             directory = prepare_run_directory(directory)
             return self._runner.run(planned.experiment, planned.seed, directory, no_report_for=planned.no_report_for)
         self._pool = self._pool or self._start_pool()
-        result: RunResult = self._pool.result(key, upcoming)
+        run: RunResult | UncheckedRun = self._pool.result(key, upcoming)
+        result = run.result if isinstance(run, UncheckedRun) else run
         directory.parent.mkdir(exist_ok=True)
         Path(result.trace).parent.rename(directory)
+        if isinstance(run, UncheckedRun):
+            return run.finish(self._runner, self._plan(key), directory)
         result = _moved(result, directory)
         if not os.path.exists(result.trace):  # it has stayed on a worker
             result = replace(result, trace="")

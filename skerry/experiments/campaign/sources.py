@@ -26,29 +26,26 @@ from skerry.experiments.runs import Experiment
 SOURCES_FILE: Final = "sources.json"
 
 
-def map_files(experiment: Experiment, change: Callable[[str], str]) -> Scenario:
+def map_files(scenario: Scenario, change: Callable[[str], str]) -> Scenario:
     """Return the scenario with `change` applied to each path that a run with a converted system still reads."""
-    scenario = experiment.scenario
-    load, system, expect = scenario.load, scenario.system, scenario.expect
-    if expect.check is not None:
-        expect = replace(expect, check_directory=change(expect.check_directory or str(experiment.home)))
+    load, system = scenario.load, scenario.system
     http = replace(load.http, file=change(load.http.file)) if load.http and load.http.file else load.http
-    scenario = replace(scenario, load=replace(load, files=tuple(map(change, load.files)), http=http), expect=expect)
+    scenario = replace(scenario, load=replace(load, files=tuple(map(change, load.files)), http=http))
     if system is None:
         return replace(scenario, at=tuple(replace(step, file=step.file and change(step.file)) for step in scenario.at))
     system = replace(system, files=tuple(map(change, system.files)), scripts=tuple(map(change, system.scripts)))
     return replace(scenario, system=system)
 
 
-def named_paths(experiment: Experiment) -> list[Path]:
-    """Return the files and directories that `map_files` changes."""
+def named_paths(scenario: Scenario) -> list[Path]:
+    """Return the files that `map_files` changes."""
     paths: list[Path] = []
 
     def note(path: str) -> str:
         paths.append(Path(path))
         return path
 
-    map_files(experiment, note)
+    map_files(scenario, note)
     return paths
 
 
@@ -89,7 +86,7 @@ def _digests(experiment: Experiment, images: Sequence[str], say: Callable[[str],
         jobs = [job for bundle in bundles for job in bundle.jobs]
         resources = [item.body for bundle in bundles for item in bundle.resources if item.kind != "Secret"]
         build_images([build for bundle in bundles for build in bundle.builds], say)
-        digests = dict(_file_digests([*named_paths(experiment), *_check_files(experiment)]))
+        digests = dict(_file_digests([*named_paths(experiment.scenario), *_check_files(experiment)]))
         for image in dict.fromkeys((*images, *(request.image for request in image_requests(jobs)))):
             if content := describe_content(image):
                 digests[hide(f"the image {image}")] = _digest(content)

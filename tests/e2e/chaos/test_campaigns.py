@@ -57,7 +57,8 @@ def project(tmp_path, monkeypatch) -> Path:
     (tmp_path / "client/store.toml").write_text(SCENARIO)
     (tmp_path / "client/store.yaml").write_text(JOB)
     (tmp_path / "client/client.sh").write_text(f'[ ${{#1}} = {len(SECRET)} ] && echo "$3" >> "$2/set"')
-    (tmp_path / "client/checks/history.sh").write_text('test -s "$HISTORY" && test -f store.yaml')
+    (tmp_path / "client/checks/history.sh").write_text('test -s "$HISTORY" && test -f ../.outside')
+    (tmp_path / ".outside").touch()
     return tmp_path / "client"
 
 

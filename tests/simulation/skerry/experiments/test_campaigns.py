@@ -7,12 +7,15 @@ import signal
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
-from chaos.scenario.results import read_result
+from chaos.scenario.results import RunResult, read_result
+from chaos.verdict.claims import Claim
 from skerry.cli.main import run
 from skerry.experiments.runs import Runner
+from tests.support.fakes.workers import InlineWorkers
 
 SCENARIO = """
 name = "brief"
@@ -99,3 +102,28 @@ def test_campaign_does_not_resume_with_a_changed_file(scenario, tmp_path, capsys
     arguments = arguments if command[0] == "run" else ["chaos", "search"]
     assert run([*arguments, f"--resume={tmp_path / 'out'}"]) == 2
     assert "web.toml has changed" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("event", "code"), [("time limit", 1), ("interruption", 130)])
+def test_failure_that_overtakes_another_trial_is_not_lost(scenario, tmp_path, monkeypatch, capsys, event, code):
+    verdicts, clock = iter(["held", "held", "violated"]), SimpleNamespace(monotonic=lambda: 0)
+
+    def run_next(runner, experiment, seed, directory, **options):
+        result = RunResult("brief", "", (), (), {}, {}, str(directory / "trace"), seed=seed, started_s=1)
+        return result.with_claims([Claim("no-crash", "safety", next(verdicts), "")])
+
+    class Workers(InlineWorkers):
+        def receive(self, future, task):
+            if future.result().result.verdict == "fail" and event == "time limit":
+                clock.monotonic = lambda: 7200
+            elif future.result().result.verdict == "fail":
+                signal.raise_signal(signal.SIGINT)
+            return future.result()
+
+    monkeypatch.setattr(Runner, "run", run_next)
+    monkeypatch.setattr("skerry.experiments.search.time", clock)
+    monkeypatch.setattr("skerry.experiments.campaign.workers.LocalWorkers", Workers)
+    options = ("--backend=sim", "--trials=2", "--workers=2", "--time-limit=1h", f"--out={tmp_path / 'out'}")
+    assert run(["chaos", "search", scenario, *options]) == code
+    assert "no-crash" in "".join(capsys.readouterr())
+    assert [read_result(file.parent).verdict for file in tmp_path.rglob("result.json")] == ["fail"]

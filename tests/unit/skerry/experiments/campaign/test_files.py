@@ -7,10 +7,11 @@ from pathlib import Path
 import pytest
 
 from chaos.scenario.live import ConvertedSystem
+from chaos.scenario.results import RunResult
 from cluster.errors import SkerryError
 from skerry.experiments.campaign import files
-from skerry.experiments.campaign.scenarios import PlannedRun, RunTask, _check_programs, _input_files
-from skerry.experiments.runs import Overrides, prepare
+from skerry.experiments.campaign.scenarios import PlannedRun, RunTask, UncheckedRun, _check_programs, _input_files
+from skerry.experiments.runs import Overrides, Runner, prepare
 
 SCENARIO = 'name = "demo"\nsystem = {files = ["job.yaml"], scripts = ["client.sh"]}\n'
 
@@ -26,25 +27,22 @@ def task_of(project: Path, extra: str = "", job: str = "command: [sleep, '1']") 
     )
 
 
-def test_only_a_check_gets_the_files_that_the_scenario_does_not_name(tmp_path):
-    project = tmp_path / "project"
-    for name in ("lib/check.py", ".env", ".git/config", "runs/old/report.html", "first/result.json", "../private"):
-        (project / name).parent.mkdir(parents=True, exist_ok=True)
-        (project / name).touch()
-    (project / "link").symlink_to("../private")
-
-    def sent(extra: str) -> set[str]:
-        return {str(path.relative_to(project)) for path in _input_files(task_of(project, extra))}
-
-    assert sent("") == {"job.yaml", "client.sh"}
-    assert sent('expect.check = "true"') == {"job.yaml", "client.sh", "demo.toml", "lib/check.py"}
-    assert sent('expect = {check = "true", check_directory = "lib"}') == {"job.yaml", "client.sh", "lib/check.py"}
+def test_only_the_files_that_the_scenario_names_are_sent(tmp_path):
+    (tmp_path / "check.py").touch()
+    sent = _input_files(task_of(tmp_path, 'expect.check = "python check.py"'))
+    assert {path.name for path in sent} == {"job.yaml", "client.sh"}
 
 
-def test_home_directory_is_never_sent(tmp_path, monkeypatch):
-    monkeypatch.setenv("HOME", str(tmp_path))
-    with pytest.raises(SkerryError, match="would get all of"):
-        list(_input_files(task_of(tmp_path, 'expect.check = "true"')))
+@pytest.mark.parametrize(("omitted", "verdict"), [(False, "fail"), (True, "unknown")])
+def test_returned_run_is_checked_with_its_secrets_unless_it_is_incomplete(tmp_path, monkeypatch, omitted, verdict):
+    monkeypatch.setenv("TOKEN", "zq-secret")
+    planned = task_of(tmp_path, 'params.token.env = "TOKEN"\nexpect.check = "! grep ${token} $HISTORY"').planned
+    if omitted:
+        (tmp_path / files.OMITTED_FILE).touch()
+    run = UncheckedRun(RunResult("demo", "pass", (), (), {}, {}, "", started_s=1), b"zq-secret")
+    result = run.finish(Runner("proxy", None, print), planned, tmp_path)
+    assert result.verdict == verdict
+    assert "zq-secret" not in (tmp_path / "result.json").read_text()
 
 
 @pytest.mark.parametrize(
