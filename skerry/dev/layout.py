@@ -23,6 +23,7 @@ DIR/a1.sock …              each agent's chaos endpoint, if the cluster runs as
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import json
 import os
@@ -57,6 +58,9 @@ UPLINK = "uplink"
 PORT_LOW, PORT_HIGH = 20_000, 31_000
 """Below the kernel's ephemeral range, so that a restarted process finds its port free."""
 PORT_TRIES = 200
+PORT_BLOCK = 32
+"""Ports are reserved in blocks of this size."""
+_reservations = contextlib.ExitStack()
 REPLICAS_DEFAULT, AGENTS_DEFAULT = 3, 4
 CPU_DEFAULT, MEMORY_DEFAULT = 1_000, 1 << 30
 """The capacity of each node, in millicores and bytes."""
@@ -174,16 +178,31 @@ def make_layout(replicas: int, agents: int, cpu_millicores: int, memory_bytes: i
 
 
 def free_ports(count: int) -> list[int]:
-    """Find `count` consecutive free ports."""
+    """Find `count` consecutive free ports. No other process gets them until this one exits, or calls this again.
+
+    A port looks free until its process has started, and again while a fault keeps that process down.
+    """
     for _ in range(PORT_TRIES):
+        _reservations.close()
         low = PORT_LOW + secrets.randbelow(PORT_HIGH - PORT_LOW - count)
         ports = list(range(low, low + count))
-        if all(port_is_free(port) for port in ports):
+        if all(map(_reserve, {port // PORT_BLOCK for port in ports})) and all(map(port_is_free, ports)):
             return ports
     raise DevError(
         f"no {count} free ports in a row between {PORT_LOW} and {PORT_HIGH}",
         hint="stop programs that listen there, or use fewer replicas and agents",
     )
+
+
+def _reserve(block: int) -> bool:
+    """Bind a name in the abstract namespace. Like a port, it belongs to the network namespace, and to no user."""
+    try:
+        _reservations.enter_context(socket.socket(socket.AF_UNIX)).bind(f"\0skerry-ports-{block}")
+    except OSError as error:
+        if error.errno != errno.EADDRINUSE:
+            raise
+        return False
+    return True
 
 
 def port_is_free(port: int) -> bool:

@@ -20,7 +20,7 @@ from chaos.errors import FaultUnsupported, RunDirectoryError, TraceUnreadable
 from chaos.history.formats import CLIENTS_FILE
 from chaos.params import as_text, secrets_of, shown_values
 from chaos.progress import Detail, as_details
-from chaos.redaction import hide, hide_bytes, hiding
+from chaos.redaction import hide, hide_bytes, hiding, is_hiding
 from chaos.report.pages.junit import write_run_junit
 from chaos.report.pages.page import write_report
 from chaos.report.pages.report import run_headlines
@@ -339,11 +339,19 @@ class Runner:
                 error.hint = f"see the logs in {directory / 'logs'}"
             raise
 
+    def _builds_with_secret(self, scenario: Scenario) -> bool:
+        if not is_hiding():
+            return False
+        bundles = (self.converted.bundles if self.converted else scenario.bundles()).values()
+        return any(hide(word) != word for bundle in bundles for build in bundle.builds for word in build.arguments)
+
     def _run_on_new_cluster(
         self, scenario: Scenario, seed: int, directory: Path, home: Path, *, is_rootless: bool = False
     ) -> RunResult:
         options, notes = (rootless.SETTINGS, [rootless.NOTE]) if is_rootless else ((), [])
         arguments = ["--replicas", str(scenario.cluster.replicas), "--agents", str(scenario.cluster.agents), *options]
+        if self._builds_with_secret(scenario):  # an image records its build arguments, and the cache outlives the run
+            arguments.append("--set=images.shared_dir=")
         arguments += [f"--set={key}={as_text(value)}" for key, value in scenario.settings.items()]
         arguments += [f"--break={name}" for name in scenario.breaks]
         arguments += ["--no-ui", "--die-with", str(os.getpid()), *(["--netns"] if self.backend == "netns" else [])]

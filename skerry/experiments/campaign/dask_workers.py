@@ -84,7 +84,8 @@ class DaskWorkers:
         self._check_versions()
         slots = sum(self._threads[worker] for worker in self._usable)
         if slots != self._slots and (slots or not self._checks):
-            self._say(f"{pluralise(len(self._usable), 'Dask worker')} can run {pluralise(slots, 'trial')} at once")
+            ready = f"{pluralise(len(self._usable), 'Dask worker')} can run {pluralise(slots, 'trial')} at once"
+            self._say(ready if slots else "waiting for a Dask worker")
             self._slots = slots
         if slots:
             self._usable_at_s = time.monotonic()
@@ -170,6 +171,11 @@ class DaskWorkers:
         self._client.close(timeout=CONNECT_TIMEOUT_S)
 
 
+class _Client(distributed.Client):  # type: ignore[misc]
+    def __del__(self) -> None:
+        """Do nothing. After a failure to connect, Dask would wait 20 s for an event loop that has stopped."""
+
+
 def _connect(address: str, *, has_secrets: bool) -> Any:
     try:
         parts = urlsplit(address if "://" in address else f"tcp://{address}")
@@ -177,7 +183,7 @@ def _connect(address: str, *, has_secrets: bool) -> Any:
             raise UsageError(f"the scenario's secrets would go to {address} without TLS", hint=f"see {GUIDE}")
         logging.getLogger("distributed").setLevel(logging.CRITICAL)  # its errors arrive as exceptions too
         with warnings.catch_warnings(action="ignore", category=distributed.versions.VersionMismatchWarning):
-            return distributed.Client(address, timeout=CONNECT_TIMEOUT_S, name="skerry", set_as_default=False)
+            return _Client(address, timeout=CONNECT_TIMEOUT_S, name="skerry", set_as_default=False)
     except (ValueError, TypeError, RuntimeError) as error:
         hint = f"write tls://HOST:PORT, and configure Dask's TLS as in {GUIDE}"
         raise UsageError(f"cannot use --dask {address}: {error}", hint=hint) from None
@@ -201,5 +207,5 @@ def run_on_worker(task: bytes, inputs: bytes, version: str, other_hash_seed: boo
         # Dask cannot interrupt a thread. It only marks a task whose client has cancelled it, or has died.
         return bool(state.state == "cancelled")
 
-    request = pickle.dumps(functools.partial(run_with_files, task, inputs))
+    request = functools.partial(run_with_files, task, inputs)
     return worker.address, _servers(version).run(request, is_unwanted, other_hash_seed=other_hash_seed)

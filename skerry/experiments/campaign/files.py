@@ -17,7 +17,7 @@ from skerry.experiments.campaign.processes import Files, Response, Task, respond
 
 FILES_MAX: Final = 10_000
 SENT_BYTES_MAX: Final = 2 << 30
-"""Dask's scheduler and each worker keep a copy in memory."""
+"""Dask's scheduler and each worker keep several copies in memory."""
 RETURNED_BYTES_MAX: Final = 256 << 20
 OMITTED_FILE: Final = "omitted.txt"
 

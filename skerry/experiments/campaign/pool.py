@@ -64,7 +64,7 @@ class LocalWorkers:
 
     def submit(self, task: Task) -> Future[bytes]:
         """See `Workers`."""
-        request, stop = pickle.dumps(partial(respond, task.run)), threading.Event()
+        request, stop = partial(respond, task.run), threading.Event()
         run = partial(self._servers.run, request, stop.is_set, other_hash_seed=task.needs_other_hash_seed)
         future = self._executor.submit(run)
         self._stops[future] = stop

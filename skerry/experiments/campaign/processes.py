@@ -134,14 +134,15 @@ class ForkServers:
         self._lock = threading.Lock()
         self._servers: dict[bool, tuple[subprocess.Popen[bytes], socket.socket]] = {}
 
-    def run(self, request: bytes, should_stop: Callable[[], bool], *, other_hash_seed: bool) -> bytes:
-        """Run a pickled function in a new process, and return the pickled `Response` that it returns."""
+    def run(self, request: Callable[[], Response], should_stop: Callable[[], bool], *, other_hash_seed: bool) -> bytes:
+        """Run a function in a new process, and return its pickled result."""
         ours, theirs = socket.socketpair()
         try:
             with ours, theirs, Connection(os.dup(ours.fileno())) as connection:
                 socket.send_fds(self._server(other_hash_seed), [b"."], [theirs.fileno()])
                 theirs.close()
-                connection.send_bytes(request)
+                with ours.makefile("wb") as stream:  # unlike `dumps`, this makes no copy of a large image
+                    pickle.dump(request, stream)
                 while not connection.poll(POLL_S):
                     if should_stop():
                         ours.shutdown(socket.SHUT_WR)
@@ -214,7 +215,8 @@ def _run_request(descriptor: int) -> None:
         signal.signal(number, signal.SIG_DFL)
     os.set_inheritable(descriptor, False)
     connection = Connection(descriptor)
-    function = connection.recv()
+    with open(descriptor, "rb", closefd=False) as stream:
+        function = pickle.load(stream)  # noqa: S301  from the process that started the server
     flags = fcntl.fcntl(descriptor, fcntl.F_GETFL)
     fcntl.fcntl(descriptor, fcntl.F_SETOWN, os.getpid())
     fcntl.fcntl(descriptor, fcntl.F_SETFL, flags | os.O_ASYNC)

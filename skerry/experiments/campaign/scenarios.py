@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import faulthandler
+import fcntl
 import os
 import secrets
 import shutil
@@ -24,6 +25,7 @@ from chaos.scenario.runner import Progress, no_progress
 from chaos.scenario.writer import format_scenario
 from chaos.verdict.claims import CHECK, Claim
 from cluster.runtime.trees import remove_tree
+from scheduler.jobspec.resolve import resolve_object
 from skerry.dev.build import containers_of, export_images
 from skerry.dev.temporary import private_directory
 from skerry.errors import RunAborted
@@ -75,7 +77,7 @@ class RunTask(Struct, frozen=True):
         runner.converted, runner.defers_check = self.converted, self.defers_check
         exit_if_stuck = partial(faulthandler.dump_traceback_later, STOP_S_MAX, exit=True, file=2)
         try:
-            with deferring_signals(), INTERRUPTION.calling(exit_if_stuck):
+            with deferring_signals(), INTERRUPTION.calling(exit_if_stuck), _taking_turns(self.converted):
                 directory = prepare_run_directory(self.directory)
                 result = runner.run(planned.experiment, planned.seed, directory, no_report_for=planned.no_report_for)
         except KeyboardInterrupt:
@@ -132,6 +134,24 @@ class UncheckedRun(Struct, frozen=True):
             if (file := private_history_file()) and self.private_history is not None:
                 file.write_bytes(self.private_history)
             return runner.finish(experiment, result, planned.seed, directory, planned.no_report_for)
+
+
+def _shares_machine(converted: ConvertedSystem) -> bool:
+    """Return whether two copies of a system would meet outside their clusters, at a port or in a file."""
+    workloads = [resolve_object(job).workload for bundle in converted.bundles.values() for job in bundle.jobs]
+    volumes = (volume for workload in workloads for volume in workload.task.volumes)
+    return any(workload.network == "host" for workload in workloads) or any(volume.host_path for volume in volumes)
+
+
+@contextlib.contextmanager
+def _taking_turns(converted: ConvertedSystem) -> Iterator[None]:
+    """Wait until no other trial on this machine `_shares_machine`, if this one does."""
+    # Every user can open this file, and it is the same one for all who share the ports.
+    with open("/proc/self/ns/net", "rb") as lock:
+        if _shares_machine(converted):
+            with abortable():
+                fcntl.flock(lock, fcntl.LOCK_EX)
+        yield
 
 
 def _moved(result: RunResult, directory: Path) -> RunResult:
@@ -246,6 +266,8 @@ class ScenarioRuns(Generic[Key], contextlib.AbstractContextManager["ScenarioRuns
     def _start_pool(self) -> TrialPool[Key]:
         archives = self._stack.enter_context(private_directory("skerry-images-"))
         self._templates = [self._prepare(experiment, archives) for experiment in self._experiments]
+        if any(_shares_machine(task.converted) for task in self._templates):
+            self._say("the system uses the host's network or files, so each machine runs one trial at a time")
         inputs = (path for task in self._templates for path in _input_files(task))
         workers = self._placement.connect(inputs, self._say, has_secrets=any(map(_has_secrets, self._templates)))
         return self._stack.enter_context(contextlib.closing(TrialPool(workers, self._task, self._say)))

@@ -82,6 +82,17 @@ def test_two_live_runs_overlap_and_each_gets_its_own_verdict(project):
 
 
 @pytest.mark.slow
+def test_runs_on_the_network_of_the_host_take_turns(project):
+    server = "command: [/usr/bin/python3, -m, http.server, --bind, 127.0.0.1, '18085']"
+    (project / "store.yaml").write_text(f"name: store\nnetwork: host\n{server}")
+    scenario = 'name = "web"\nduration = "4s"\ncluster = {replicas = 1, agents = 1}\nsystem.files = ["store.yaml"]\n'
+    (project / "store.toml").write_text(scenario + KILL)
+    with start(project, "run", "store.toml", "--runs=2", "--workers=2") as process:
+        output, errors = process.communicate(timeout=200)
+    assert process.returncode == 0, output + errors
+
+
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_search_on_dask_survives_a_worker_and_resumes_after_its_client(project, tmp_path, tmp_path_factory):
     hiding_project = ["unshare", "--mount", "sh", "-c", 'mount -t tmpfs none "$0" && exec "$@"', str(project)]

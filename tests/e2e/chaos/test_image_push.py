@@ -137,6 +137,32 @@ def test_second_temporary_cluster_neither_saves_nor_unpacks_a_built_image(tmp_pa
 
 
 @pytest.mark.slow
+@pytest.mark.docker
+def test_image_with_a_secret_build_argument_is_not_cached(tmp_path: Path) -> None:
+    image, cluster = f"skerry-test-secret-{os.getpid()}:1", CliCluster(tmp_path / "unused")
+    build = {"context": ".", "args": {"DB_TOKEN": "${token}"}}
+    service = {"build": build, "image": image, "command": ["/busybox", "sleep", "600"], "stop_grace_period": "0s"}
+    shutil.copy(shutil.which("busybox") or "", tmp_path)
+    (tmp_path / "compose.yaml").write_text(json.dumps({"services": {"db": service}}))
+    (tmp_path / "Dockerfile").write_text("FROM scratch\nARG DB_TOKEN\nCOPY busybox /\n")
+    (tmp_path / "db.toml").write_text("""
+        name = "db"
+        duration = "1s"
+        params.token.env = "DB_TOKEN"
+        cluster = {replicas = 1, agents = 1}
+        system = {files = ["compose.yaml"], ready = "true", timeout = "20s"}
+    """)
+    cluster.environment |= {"XDG_CACHE_HOME": str(tmp_path / "cache"), "DB_TOKEN": "zq-swordfish"}
+    try:
+        with isolated_network():
+            ran = cluster.run("chaos", "run", f"{tmp_path}/db.toml", "--temporary", f"--out={tmp_path}/run")
+    finally:
+        subprocess.run(["docker", "rmi", "--force", image], capture_output=True, check=False)
+    assert ran.returncode == 0, ran.stdout + ran.stderr
+    assert not list(tmp_path.glob("cache/skerry-images/*"))
+
+
+@pytest.mark.slow
 def test_stalled_download_ends_the_run_with_its_reason(tmp_path: Path) -> None:
     scenario = tmp_path / "db.toml"
     scenario.write_text("""

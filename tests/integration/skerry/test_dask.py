@@ -158,6 +158,12 @@ def test_client_without_the_key_is_kept_out(cluster, tmp_path):
     assert (done.returncode, "TLS" in done.stderr) == (2, True), done.stderr
 
 
+def test_address_with_tls_but_no_key_gets_only_an_error():
+    command = [sys.executable, "-m", "skerry", "sim", "--dask=tls://127.0.0.1:1"]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert (done.returncode, "Traceback" in done.stderr) == (2, False), done.stderr
+
+
 def test_secrets_do_not_cross_the_network_without_tls():
     with pytest.raises(SkerryError, match="without TLS"):
         DaskWorkers("scheduler.invalid:8786", None, {}, print, has_secrets=True)

@@ -2,6 +2,8 @@ from __future__ import annotations
 
 import socket
 import stat
+import subprocess
+import sys
 
 import pytest
 import yaml
@@ -24,6 +26,16 @@ def test_every_directed_pair_has_a_link_of_its_own():
     )
     ports = [p for r in plan.replicas for p in (r.links_port, r.api_port)] + [link.port for link in plan.links]
     assert len({*ports, plan.chaos_port}) == len(ports) + 1
+
+
+def test_ports_are_kept_from_other_processes_before_they_are_bound():
+    first, *_ = layout.free_ports(3)
+    program = f"""
+from skerry.dev import layout
+layout.PORT_LOW, layout.PORT_HIGH = {first}, {first + 4}
+layout.free_ports(3)
+"""
+    assert "no 3 free ports" in subprocess.run([sys.executable, "-c", program], capture_output=True, text=True).stderr
 
 
 def test_layout_is_saved_and_a_different_size_is_rejected(tmp_path):
