@@ -31,6 +31,12 @@ def without_collections() -> Iterator[None]:
     gc.unfreeze()
 
 
+def remaining_parts() -> list[object]:
+    """Ignore the classes of other packages: a thread that an earlier test has left may make a ``Connection`` too."""
+    named = (instance for instance in gc.get_objects() if type(instance).__name__ in PARTS)
+    return [part for part in named if type(part).__module__.startswith(("aiohttp.", "uvloop.", "asyncio.", "cluster."))]
+
+
 def provision(directory: Path) -> Credentials:
     Authority.create(directory, "test").provision(directory / "n1", Role.REPLICA, "n1", 600)
     return Credentials(directory / "n1")
@@ -84,16 +90,15 @@ def test_ended_connection_is_freed_by_reference_counting(tmp_path: Path, ending:
     own, foreign = provision(tmp_path / "own"), provision(tmp_path / "foreign")
     foreign.client.load_verify_locations(cadata=own.ca_pem)
 
-    async def is_freed() -> bool:
-        return not PARTS & {type(instance).__name__ for instance in gc.get_objects()}
-
     async def connect() -> None:
         listener = await AiohttpNetwork().listen(
             "127.0.0.1:0", key="test", sockets={"/link": cut_on_message}, api=Echo(), tls=own.links
         )
         try:
             await ENDINGS[ending](listener.port, own.client, foreign.client)
-            await eventually(is_freed, timeout_s=10, pause_s=0.02)
+            with contextlib.suppress(AssertionError):
+                await eventually(lambda: not remaining_parts(), timeout_s=10, pause_s=0.02)
+            assert not [(part, list(map(type, gc.get_referrers(part)))) for part in remaining_parts()]
         finally:
             await listener.close()
 
