@@ -122,7 +122,8 @@ class _Connection(ssl.SSLObject):
             self.report(describe_tls_error(error))
             if not isinstance(error, ssl.SSLCertVerificationError):
                 raise
-            self._error = copy.copy(error)  # a raised error refers to `self` through its traceback
+            # A traceback refers to `self`. Once Dask is imported, even a copy of an error has one.
+            self._error = copy.copy(error).with_traceback(None)
             raise ssl.SSLWantReadError from None
         try:
             self.verify(certificate_uri(self.getpeercert()))

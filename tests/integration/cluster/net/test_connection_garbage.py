@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import copyreg
 import gc
 import ssl
 from collections.abc import Iterator
@@ -11,6 +12,7 @@ from pathlib import Path
 
 import pytest
 import uvloop
+from tblib.pickling_support import pickle_exception
 
 from cluster.identity.certificates import Authority, Credentials
 from cluster.identity.principal import Role
@@ -31,8 +33,13 @@ def without_collections() -> Iterator[None]:
     gc.unfreeze()
 
 
+@pytest.fixture(autouse=True)
+def copied_errors_keep_tracebacks(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Importing Dask has this effect on the whole process."""
+    monkeypatch.setitem(copyreg.dispatch_table, ssl.SSLCertVerificationError, pickle_exception)
+
+
 def remaining_parts() -> list[object]:
-    """Ignore the classes of other packages: a thread that an earlier test has left may make a ``Connection`` too."""
     named = (instance for instance in gc.get_objects() if type(instance).__name__ in PARTS)
     return [part for part in named if type(part).__module__.startswith(("aiohttp.", "uvloop.", "asyncio.", "cluster."))]
 
