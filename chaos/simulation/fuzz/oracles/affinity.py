@@ -48,8 +48,9 @@ class AffinityModel(Struct, frozen=True):
         """Return the rule that one more allocation of `job` on `node` would violate, or "" if there is none.
 
         A `held` place may count for spread, as a pod that waits for its restart does in Kubernetes. The trace does not
-        say where a replacement's place is reserved, so its node is `ANYWHERE`. Like that pod, an allocation may return
-        to the domain of its own held place on the node `home`, whatever the skew.
+        say which of a job's places were released, so only those count that lower the skew: the ones in other domains.
+        Nor does it say where a replacement's place is reserved, so its node is `ANYWHERE`. Like that pod, an allocation
+        may return to the domain of its own held place on the node `home`, whatever the skew.
         """
         if not self.has_node_affinity(job, node):
             return "the node does not match its node affinity"
@@ -58,9 +59,10 @@ class AffinityModel(Struct, frozen=True):
         if not self._has_pod_affinity(job, node, placed):
             return "no allocation there satisfies its pod affinity"
         for rule in self.files.get(job, {}).get("topologySpreadConstraints", ()):
-            returns = home in self.nodes and self._same_domain(rule, node, home)
-            if rule["whenUnsatisfiable"] == HARD and not returns:
-                skew = min(self._skew(rule, job, node, counted) for counted in (placed, [*placed, *held]))
+            domain = {name for name in self.nodes if self._same_domain(rule, node, name)}
+            if rule["whenUnsatisfiable"] == HARD and home not in domain:
+                held_elsewhere = [(other, place) for other, place in held if place not in domain]
+                skew = self._skew(rule, job, node, [*placed, *held_elsewhere])
                 if skew > rule["maxSkew"]:
                     return f"its skew over {rule['topologyKey']} would be {skew}"
         return ""

@@ -598,6 +598,15 @@ def test_place_that_is_reserved_anywhere_raises_the_minimum_of_only_one_domain()
     assert not company.violation("default/even", "a1", placed, [reserved, reserved])
 
 
+def test_held_place_in_the_same_domain_may_have_been_released():
+    rule = {"topologyKey": "zone", "maxSkew": 1, "whenUnsatisfiable": "DoNotSchedule"}
+    files = {"default/even": {"topologySpreadConstraints": [rule | {"labelSelector": {"matchLabels": {}}}]}}
+    company = AffinityModel(files, {name: {"zone": name, "skerry/pool": "default"} for name in ("a1", "a2")})
+    here, there = ("default/even", "a1"), ("default/even", "a2")
+    assert not company.violation("default/even", "a1", [here], [here, there])
+    assert company.violation("default/even", "a1", [here], [here])
+
+
 def test_missed_or_duplicated_watch_event_is_reported(tmp_path):
     made = TraceBuilder()
     made.start("n1", "00000001")
