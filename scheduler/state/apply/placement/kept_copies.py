@@ -107,12 +107,16 @@ def has_run(store: StateStore, row: int, end: Exit | None) -> bool:
 
 
 def _unstarted_replacements(store: StateStore, row: int) -> list[int]:
-    """Return the later attempts of a running copy, if none has started and only they have caused its stop order."""
+    """Return the later attempts of a copy, if none has started and only they have caused its stop order.
+
+    The copy need not have been reported as running. It may have started just before its node was cut off, and
+    otherwise it starts now.
+    """
     attempts, job = store.attempts, store.job_of(row)
     # The node may have received an order from before its loss.
     if attempts.stop_index[row] <= attempts.lost_index[row]:
         return []
-    if not attempts.started_ms[row] or attempts.fence[row] or not attempts.replaceable[row]:
+    if row in attempts.cancelled or attempts.fence[row] or not attempts.replaceable[row]:
         return []
     chain = attempts.chain(job.newest_row(attempts.ordinal[row]))
     later = chain[: chain.index(row)]

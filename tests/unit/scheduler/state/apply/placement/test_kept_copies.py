@@ -18,12 +18,13 @@ WEB = "default/web.0"
 class Replaced(SchedulerWorld):
     """web.0 runs on the lost node a1, and its replacement is placed on a2."""
 
-    def __init__(self, **fields: Any) -> None:
+    def __init__(self, *, is_reported: bool = True, **fields: Any) -> None:
         super().__init__("a1", "a2", "a3")
         self.fields = {"on_disconnect": "replace", "update": UpdatePolicy(unavailable_max=1)} | fields
         self.update()
         self.old = self.place("a1")
-        self.runs(WEB)
+        if is_reported:
+            self.runs(WEB)
         self.lose("a1")
         self.new = self.place("a2")
 
@@ -68,10 +69,11 @@ FORBIDDING: dict[str, Change] = {
 }
 
 
+@pytest.mark.parametrize("is_reported", [True, False], ids=["reported", "cut off before its report"])
 @pytest.mark.parametrize("fields", [{}, {"kind": "batch"}, {"kind": "batch", "gang": True}])
 @pytest.mark.parametrize("change", HARMLESS)
-def test_copy_is_kept_if_no_replacement_started(change: str, fields: dict[str, Any]) -> None:
-    world = Replaced(**fields)
+def test_copy_is_kept_if_no_replacement_started(change: str, fields: dict[str, Any], is_reported: bool) -> None:
+    world = Replaced(is_reported=is_reported, **fields)
     HARMLESS[change](world)
     assert world.is_kept()
     assert (world.formatted(WEB).epoch, world.state_of(WEB)) == (world.old, "running")
@@ -85,6 +87,14 @@ def test_copy_is_not_kept(change: str) -> None:
     world = Replaced()
     FORBIDDING[change](world)
     assert not world.is_kept()
+
+
+def test_cancelled_replacement_does_not_displace_the_kept_copy_when_its_own_node_returns() -> None:
+    world = Replaced()
+    HARMLESS["placed twice"](world)
+    assert world.is_kept()
+    world.register("a2")
+    assert [bool(world.state.desired_for(node)[0]) for node in ("a1", "a2", "a3")] == [True, False, False]
 
 
 def test_fenced_copy_is_not_kept() -> None:
