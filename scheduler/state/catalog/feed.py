@@ -318,17 +318,14 @@ class CatalogFeed:
             if entries <= 0:
                 break
             names.append(name)
-            if name in self._asked:
-                del self._asked[name]
-                entries -= self._review_unlisted(store, name) // ITEMS_PER_ENTRY
+            has_new_canaries, has_new_labels = self._update_canaries(store, name), self._update_labels(store, name)
+            if name in self._asked or (name in self._kinds and (has_new_canaries or has_new_labels)):
+                self._asked.pop(name, None)
+                entries -= self._review_job(store, name) // ITEMS_PER_ENTRY
             entries -= 1 + len(store.jobs.selections.jobs_of.get(name, ())) // ITEMS_PER_ENTRY
         _remove(self._names, names)
-        self._review(store, self._update_canaries(store, names))
-        self._review(store, self._update_labels(store, names))
         if names:
-            policies = {name: _policy(store, name) for name in names}
-            affected = self._listing.update(store, self.catalog, policies)
-            self._review(store, () if self._lists_all else affected)
+            self._update_listing(store, names)
         for slot, rows in self._slots.items():
             if entries <= 0:
                 break
@@ -405,37 +402,38 @@ class CatalogFeed:
         for slot in slots:
             self._slots.setdefault(slot, {}).update(store.nodes.with_endpoints.get(slot, {}))
 
-    def _review_unlisted(self, store: StateStore, name: str) -> int:
-        """Make `advance` look at a job's endpoints that are not listed. Return the number of the job's attempts."""
+    def _review_job(self, store: StateStore, name: str) -> int:
+        """Make `advance` look at a job's endpoints. Return the number of the job's attempts."""
         job = store.jobs.get(name)
-        rows = [] if job is None else store.attempts.chains(job.newest).tolist()
-        for row in rows:
-            slot = store.attempts.node[row]
-            if row in store.nodes.with_endpoints.get(slot, ()) and row not in self._on_node.get(slot, ()):
+        if job is None:
+            return 0
+        rows = store.attempts.chains(job.newest)
+        for row, slot in zip(rows.tolist(), store.attempts.node.gather(rows).tolist(), strict=True):
+            if row in store.nodes.with_endpoints.get(slot, ()):
                 self._slots.setdefault(slot, {})[row] = None
         return len(rows)
 
-    def _update_canaries(self, store: StateStore, names: Iterable[str]) -> dict[int, None]:
-        """Record the canaries of these jobs, and return the slots on which an endpoint may have changed its role."""
-        slots: dict[int, None] = {}
-        for name in names:
-            job, before = store.jobs.get(name), self._canaries.pop(name, None)
-            if job is not None and (after := canary_versions(job)) is not None:
-                self._canaries[name] = after
-            if job is not None and before != self._canaries.get(name):
-                slots.update(dict.fromkeys(sorted(job.per_node)))
-        return slots
+    def _update_listing(self, store: StateStore, names: Iterable[str]) -> None:
+        """Follow the changes of these jobs, services and policies, which may list or unlist jobs without ports."""
+        jobs, slots = self._listing.update(store, self.catalog, {name: _policy(store, name) for name in names})
+        if not self._lists_all:
+            self._review(store, slots)
+            for job in jobs:
+                self._review_job(store, job)
 
-    def _update_labels(self, store: StateStore, names: Iterable[str]) -> dict[int, None]:
-        """Record the labels of these jobs, and return the slots of those whose labels have changed."""
-        slots: dict[int, None] = {}
-        for name in names:
-            job, before = store.jobs.get(name), self._labels.pop(name, ())
-            if job is not None and job.spec.rules.labels:
-                self._labels[name] = job.spec.rules.labels
-            if job is not None and before != job.spec.rules.labels:
-                slots.update(dict.fromkeys(sorted(job.per_node)))
-        return slots
+    def _update_canaries(self, store: StateStore, name: str) -> bool:
+        """Record a job's canaries, and return whether they have changed."""
+        job, before = store.jobs.get(name), self._canaries.pop(name, None)
+        if job is not None and (after := canary_versions(job)) is not None:
+            self._canaries[name] = after
+        return before != self._canaries.get(name)
+
+    def _update_labels(self, store: StateStore, name: str) -> bool:
+        """Record a job's labels, and return whether they have changed."""
+        job, before = store.jobs.get(name), self._labels.pop(name, None)
+        if job is not None and job.spec.rules.labels:
+            self._labels[name] = job.spec.rules.labels
+        return before != self._labels.get(name)
 
     def _delta(self, store: StateStore, slots: Mapping[int, Collection[int]], names: Iterable[str]) -> CatalogUpdate:
         """Derive some entries from the state again, and return how they differ from the catalog.

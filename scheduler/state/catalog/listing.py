@@ -33,14 +33,19 @@ class Listing:
         """Return whether the catalog lists a job's attempts even if they have no ports."""
         return job.id in self._named or job.namespace in self._rules_about or ALL_NAMESPACES in self._rules_about
 
-    def update(self, store: StateStore, catalog: Catalog, changed: Mapping[str, Policy | None]) -> dict[int, None]:
-        """Follow changes that `catalog` does not have yet, and return the slots whose endpoints they may affect.
+    def update(
+        self, store: StateStore, catalog: Catalog, changed: Mapping[str, Policy | None]
+    ) -> tuple[list[str], dict[int, None]]:
+        """Follow changes that `catalog` does not have yet, and return the jobs and the slots that they may affect.
+
+        A policy can affect all jobs of a namespace. It is cheaper to name their nodes than each of them.
 
         Args:
             changed: The IDs of the changed jobs, services and policies, each with its new policy if it has one.
         """
         namespaces_before, slots = dict.fromkeys(self._rules_about), dict[int, None]()
         job_ids: dict[str, None] = {}
+        affected_jobs = []
         for name, policy in changed.items():
             self._rules_about.update(_peer_namespaces(policy))
             self._rules_about.subtract(_peer_namespaces(catalog.policies.get(name)))
@@ -52,7 +57,7 @@ class Listing:
             is_named = job is not None and (is_selected or job.spec.workload.has_own_names)
             is_named |= self._on_demand and job is not None and job.spec.is_available
             if job is not None and is_named != (job_id in self._named):
-                slots |= dict.fromkeys(sorted(job.per_node))
+                affected_jobs.append(job_id)
             self._named.pop(job_id, None)
             if is_named:
                 self._named[job_id] = None
@@ -64,7 +69,7 @@ class Listing:
             for job in store.jobs.by_id.values():
                 if (job.namespace in namespaces) != (job.namespace in namespaces_before):
                     slots |= dict.fromkeys(sorted(job.per_node))
-        return slots
+        return affected_jobs, slots
 
 
 def _peer_namespaces(policy: Policy | None) -> Iterator[str]:

@@ -23,6 +23,7 @@ from scheduler.jobspec.schema import PREFERRED, REQUIRED
 from scheduler.model import commands
 from scheduler.model.limits import JOB_ITEMS_MAX, LIMITS, SERVICES_PER_JOB_MAX
 from scheduler.model.networking.catalog import ServicePort, ServiceSpec
+from scheduler.model.networking.network import ClusterNetwork
 from scheduler.model.types import ResolvedJob
 from scheduler.planner.planner import FAILED_CYCLES_MAX, Planner
 from scheduler.sessions.catalog import CatalogPublisher
@@ -248,6 +249,26 @@ def test_catalog_is_derived_and_encoded_in_small_steps() -> None:
     submit(world, "web0", replicas=0, labels={"app": "other"}, ports=[{"containerPort": 80}])
     assert calls_in(feed.refresh) < 4 * SERVICES_PER_JOB_MAX * 300
     assert "noisy/web0" not in feed.catalog.services["noisy/web-0"].jobs
+
+
+@pytest.mark.parametrize("name_all_jobs", [True, False])
+def test_catalog_work_for_a_job_does_not_grow_with_its_neighbours(name_all_jobs: bool) -> None:
+    def calls_beside(neighbours: int) -> int:
+        world = SchedulerWorld("a1", network=ClusterNetwork())
+        submit(world, "neighbour", replicas=neighbours)
+        world.schedule()
+        for ordinal in range(neighbours):
+            world.report(f"noisy/neighbour.{ordinal}", "running", address=f"10.192.0.{ordinal + 2}")
+        feed, calls = CatalogFeed(world.state, name_all_jobs=name_all_jobs), 0
+        feed.refresh()
+        for app in ("web", "renamed"):
+            submit(world, "web", labels={"app": app}, ports=[{"containerPort": 80}])
+            world.schedule()
+            calls += calls_in(feed.refresh)
+        return calls
+
+    calls_beside(1)  # fills caches
+    assert calls_beside(50) < 1.2 * calls_beside(1)
 
 
 def test_export_of_few_entries_with_many_combinations_is_not_small() -> None:
