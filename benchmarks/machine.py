@@ -11,7 +11,7 @@ import subprocess
 import sys
 from collections.abc import Sequence
 from pathlib import Path
-from time import perf_counter
+from time import perf_counter, thread_time
 from typing import Any
 
 from cluster.runtime.disk import RealDisk
@@ -67,6 +67,17 @@ def disk_floor(directory: Path, seconds: float) -> dict[str, float]:
         disk.remove("floor")
         disk.close()
     return _quantiles(taken)
+
+
+def python_loop_ms() -> float:
+    """Measure the machine's speed: the CPU time of ``sum(n * n for n in range(10**6))``, best of three."""
+
+    def once_ms() -> float:
+        began_s = thread_time()
+        sum(number * number for number in range(10**6))
+        return 1e3 * (thread_time() - began_s)
+
+    return min(once_ms() for _ in range(3))
 
 
 def loopback_floor() -> dict[str, float]:

@@ -9,6 +9,7 @@ from typing import Any, Final
 from benchmarks.scale.phases import Phase
 from benchmarks.scale.rates import describe_rates, rate_plot
 from benchmarks.scale.report import summarize
+from benchmarks.spread import Spread
 from chaos.report.pages.plot import Axis, Plot, Series, image
 from testbed.doc_tables import rewrite_table
 
@@ -177,8 +178,10 @@ def _conditions(result: Mapping[str, Any]) -> str:
     at, phases = result["environment"], [phase for phase in result["phases"] if "others_share" in phase]
     seconds = sum(phase["seconds"] for phase in phases) or 1
     others = sum(phase["seconds"] * phase["others_share"] for phase in phases) / seconds
+    loops_ms = [phase["python_loop_ms"] for phase in result["phases"] if "python_loop_ms" in phase]
+    speed = f"\n`sum(n * n for n in range(10**6))` took {Spread(loops_ms):.0f} ms of CPU time." if loops_ms else ""
     return (
         f"Replicas, simulated nodes and load shared {at['cpus']} CPUs ({at['cpu']}, Python {at['python']}).\n"
         f"Other processes used {others:.0%} of the machine. Figures are medians, with their range in brackets or as a\n"
-        "vertical line. A row with 1 under *Runs* is a single run."
+        f"vertical line. A row with 1 under *Runs* is a single run.{speed}"
     )

@@ -14,7 +14,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
 from typing import Any, Final
 
-from benchmarks.machine import OtherLoad
+from benchmarks.machine import OtherLoad, python_loop_ms
 from benchmarks.scale.costs import delivery_latencies, per_placement, read_totals
 from benchmarks.scale.elections import explain_elections
 from benchmarks.scale.kinds import KINDS
@@ -102,6 +102,8 @@ class Recorder:
                 await self._add_costs(found, before, began_s)
                 await self._add_latencies(found, began_s)
                 await self._add_counters(found)
+                if "rate" in found:  # the speed of a shared machine changes between runs
+                    found["python_loop_ms"] = round(python_loop_ms(), 1)
         except ProcessExited as error:
             problems.append(error.message)
         except TimeoutError:

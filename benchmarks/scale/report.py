@@ -23,7 +23,7 @@ COMPARED: Final = (
     "caught_up_s", "declared_lost_s", "new_terms", "lapsed_leases", "nodes_lost",
     "log_entries_per_placement", "consensus_rounds_per_placement", "socket_writes_per_placement",
     "task_switches_per_placement", "acknowledged_p50_ms", "queue_mean_ms", "plan_mean_ms", "commit_mean_ms",
-    "assigned_p50_ms", "sent_mb_per_s",
+    "assigned_p50_ms", "assigned_p99_ms", "sent_mb_per_s", "python_loop_ms",
 )  # fmt: skip
 _KEY: Final = ("phase", "nodes", "replicas", "filled", "rate")
 """Phases that agree in these are repeats of one measurement."""

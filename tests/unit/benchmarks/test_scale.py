@@ -260,7 +260,7 @@ def test_docs_show_figures_and_failures(tmp_path: Path) -> None:
     for name in ("benchmarks.md", SIZING):
         shutil.copy(DOCS / name, tmp_path / name)
     phases = [
-        PASSING | {"phase": "offered", "p99_ms": 4321, "memory_mib": 8765},
+        PASSING | {"phase": "offered", "p99_ms": 4321, "memory_mib": 8765, "python_loop_ms": 41.2},
         *(PASSING | {"phase": "mixed", "p99_ms": p99_ms} for p99_ms in (70, 50, 55)),
         PASSING | {"phase": "hold", "problems": ["nodes_lost is 7"]},
         {"phase": "fill", "nodes": 10, "replicas": 3, "problems": ["n1 ended early:\nits log"]},
@@ -269,6 +269,7 @@ def test_docs_show_figures_and_failures(tmp_path: Path) -> None:
     page = (tmp_path / "benchmarks.md").read_text()
     assert all(text in page for text in ("4,321 ms", "**Failed:** nodes_lost is 7", "**Failed:** n1 ended early"))
     assert "| 55 (50 to 70) ms | 0 |  |  | 3 |" in page
+    assert "took 41 ms of CPU time" in page
     assert "8,765 MiB" in (tmp_path / SIZING).read_text()
     assert "charts/cpu.svg" not in page
     minidom.parse(str(tmp_path / "charts" / "latency.svg"))
