@@ -17,6 +17,7 @@ _IMPORTS = {
     "fd_write": 4, "fd_read": 4, "poll_oneoff": 4, "args_get": 2, "args_sizes_get": 2, "environ_get": 2,
     "environ_sizes_get": 2,
 }  # fmt: skip
+_HTTP_IMPORTS = {"req": 10, "header_get": 6, "headers_get_all": 4, "body_read": 4, "close": 1}
 _HELPERS = """
   (import "wasi_snapshot_preview1" "proc_exit" (func $exit (param i32)))
   (import "wasi_snapshot_preview1" "path_open" (func $open (param i32 i32 i32 i32 i32 i64 i64 i32 i32) (result i32)))
@@ -37,9 +38,13 @@ _HELPERS = """
 
 def module(*steps: str, more: str = "") -> str:
     """Return a WASI command that runs `steps`. `more` has further definitions."""
+    modules = {"wasi_snapshot_preview1": _IMPORTS}
+    if any(f"(call ${name} " in text for name in _HTTP_IMPORTS for text in (*steps, more)):
+        modules["wasi_experimental_http"] = _HTTP_IMPORTS
     imports = "".join(
-        f'(import "wasi_snapshot_preview1" "{name}" (func ${name} (param{" i32" * count}) (result i32)))'
-        for name, count in _IMPORTS.items()
+        f'(import "{module}" "{name}" (func ${name} (param{" i32" * count}) (result i32)))'
+        for module, calls in modules.items()
+        for name, count in calls.items()
     )
     return f'(module {imports} {_HELPERS} {more} (func (export "_start") {" ".join(steps)}))'
 
@@ -53,6 +58,17 @@ def _store(text: str) -> str:
 def write(text: str, fd: int = 1) -> str:
     """Return a step that writes `text`."""
     return f"{_store(text)} (call $write (i32.const {fd}) (i32.const 1024) (i32.const {len(text.encode())}))"
+
+
+def expect(code: int, name: str, *arguments: int, text: str = "") -> str:
+    """Return a step that puts `text` at address 1024, makes a call, and traps unless it returns `code`."""
+    call = f"(call ${name} {' '.join(f'(i32.const {argument})' for argument in arguments)})"
+    return f"{_store(text)} (if (i32.ne {call} (i32.const {code})) (then unreachable))"
+
+
+def request(url: str, code: int = 0, body_bytes: int = 0, status_at: int = 32) -> str:
+    """Return a step that sends a PUT request, and traps unless the result is `code`."""
+    return expect(code, "req", 1027, len(url), 1024, 3, 0, 0, 0, body_bytes, status_at, 36, text=f"PUT{url}")
 
 
 def exit_with(status: int) -> str:

@@ -19,7 +19,6 @@ from agents.network import cut_off, files, host, routing
 from agents.network.addresses import AddressPool
 from agents.network.dns.lookups import Lookups
 from agents.network.dns.node_dns import NodeDns, has_own_resolv_conf
-from agents.network.dns.resolv_conf import DOMAIN
 from agents.network.forwarding import HostFirewall
 from agents.network.kernel_modules import probe_rules
 from agents.network.kernel_table import KernelTable
@@ -41,7 +40,7 @@ from scheduler.model.agent_protocol import Assignment, Key, ProbeReply, ProbeReq
 from scheduler.model.containers.task import is_pod
 from scheduler.model.networking.catalog import Catalog, CatalogUpdate
 from scheduler.model.networking.catalog_stream import EVERYTHING, CatalogPage, rules_topic
-from scheduler.model.networking.network import ClusterNetwork
+from scheduler.model.networking.network import DOMAIN, ClusterNetwork
 from scheduler.model.types import PortMapping
 
 log = structlog.get_logger(__name__)

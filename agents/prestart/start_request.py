@@ -144,7 +144,7 @@ def _stop_signal_of(launch: Launch) -> dict[str, int]:
     return {"stop_signal": signal.Signals[lifecycle.stop_signal].value} if lifecycle and lifecycle.stop_signal else {}
 
 
-def _function_of(launch: Launch) -> dict[str, int] | None:
+def _function_of(launch: Launch) -> dict[str, Any] | None:
     """Return the settings of a function, which listens on the job's first port."""
     assignment, function = launch.assignment, launch.assignment.workload.task.function
     if function is None:
@@ -157,6 +157,7 @@ def _function_of(launch: Launch) -> dict[str, int] | None:
         "body_bytes_max": function.body_bytes_max,
         "instances": function.instances(assignment.requests.memory_bytes),
         "loopback_only": launch.is_loopback_only,
+        **({"allowed_hosts": list(function.allowed_hosts)} if function.allowed_hosts else {}),
     }
 
 

@@ -119,6 +119,7 @@ class Function(Struct, frozen=True):
     instances: Positive
     """The most instances, whether they run or wait in the warm pool."""
     loopback_only: bool = False
+    allowed_hosts: Annotated[tuple[str, ...], Meta(max_length=1024)] = ()
 
 
 class Ulimit(NamedTuple):

@@ -12,9 +12,9 @@ HEAD_BYTES_MAX: Final = 62 << 10
 """The gateway's 64 KiB, less what the function's server adds."""
 HEADERS_MAX: Final = 256
 _END_OF_HEAD: Final = re.compile(rb"(?:^|\n)\r?\n")
-_FIELD: Final = re.compile(rb"([-!#$%&'*+.^_`|~0-9A-Za-z]+):([\t -~\x80-\xff]*)\r?")
+FIELD: Final = re.compile(rb"([-!#$%&'*+.^_`|~0-9A-Za-z]+):([\t -~\x80-\xff]*)\r?")
 _STATUS: Final = re.compile(rb"([2-5][0-9][0-9])( .*)?")
-_FRAMING: Final = (b"connection", b"content-length", b"keep-alive", b"te", b"trailer", b"transfer-encoding", b"upgrade")
+FRAMING: Final = (b"connection", b"content-length", b"keep-alive", b"te", b"trailer", b"transfer-encoding", b"upgrade")
 
 
 class BadResponse(Exception):
@@ -69,14 +69,14 @@ def parse_response(output: bytes) -> Response:
         raise BadResponse(f"the module's output must begin with 1 to {HEADERS_MAX} header lines and an empty line")
     status, headers = 0, []
     for number, line in enumerate(lines, 1):
-        if (field := _FIELD.fullmatch(line)) is None:
+        if (field := FIELD.fullmatch(line)) is None:
             raise BadResponse(f"line {number} of the module's output is not a header")
         name, value = field[1], field[2].strip()
         if name.lower() == b"status":
             if status or (code := _STATUS.fullmatch(value)) is None:
                 raise BadResponse("the module's output must have at most one Status, from 200 to 599")
             status = int(code[1])
-        elif name.lower() not in _FRAMING:
+        elif name.lower() not in FRAMING:
             headers.append((name, value))
     redirects = any(name.lower() == b"location" for name, _ in headers)
     return Response(status or (302 if redirects else 200), headers, output[end.end() :])

@@ -113,20 +113,29 @@ class Engine:
         try:
             yield
         except Trapped:
-            if time.monotonic() < self._current.deadline_s:
+            if not self.is_overdue():
                 raise
         finally:
             del self._current.write
             with self._changed:
                 self._running -= 1
-        if time.monotonic() >= self._current.deadline_s:
+        if self.is_overdue():
             raise TimedOut(f"the module ran for more than {timeout_s * 1000:.0f} ms")
+
+    @property
+    def deadline_s(self) -> float:
+        """The monotonic time at which the instance that runs in this thread times out."""
+        return float(self._current.deadline_s)
+
+    def is_overdue(self) -> bool:
+        """Return whether that time has come."""
+        return time.monotonic() >= self.deadline_s
 
     def _replace(self, name: str, call: Callable[..., int]) -> None:
         """Implement a WASI call with ``call(caller, memory, *arguments)``. After the deadline, it fails at once."""
 
         def checked(caller: wasmtime.Caller, *arguments: int) -> int:
-            if time.monotonic() >= self._current.deadline_s:
+            if self.is_overdue():
                 return _ETIMEDOUT
             memory = caller.get("memory")
             return call(caller, memory, *arguments) if isinstance(memory, wasmtime.Memory) else _EINVAL

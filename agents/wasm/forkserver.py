@@ -30,7 +30,7 @@ from agents.sandboxer.drivers import process
 from agents.sandboxer.drivers.base import SpawnConfig
 from agents.sandboxer.drivers.wasm import receive
 from agents.sandboxer.linux import seccomp, syscalls
-from agents.wasm import workload
+from agents.wasm import http_calls, workload
 from agents.wasm.engine import Engine
 from agents.wasm.spawn_request import decode_request
 from cluster.runtime import linux_fds
@@ -80,6 +80,7 @@ class ForkServer:
         self._requests = requests
         self._driver = driver
         self._engine = Engine()
+        http_calls.link(self._engine)
         self._run = workload.prepare(self._engine)
         self._cache = ModuleCache()
         self._poll = select.poll()

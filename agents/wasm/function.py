@@ -24,6 +24,8 @@ from typing import Any, Final, Generic, TypeVar
 from agents.sandboxer.messages import Function
 from agents.wasm import cgi
 from agents.wasm.engine import Instance, Program
+from agents.wasm.http_calls import Invocation
+from agents.wasm.http_client import Client
 from agents.wasm.types import Directory, Settings, TimedOut, Trapped
 from scheduler.model.features.warm_pool import PoolSizer
 
@@ -178,6 +180,7 @@ class FunctionServer(socketserver.ThreadingTCPServer):
         settings = Settings(argv, *limits, directories, inherit_stderr=True)
         self.instances = Instances(lambda: program.instantiate(settings), function.instances)
         self._env = env
+        self._client = Client(function.allowed_hosts, 2 * function.instances, env.get("SSL_CERT_FILE", ""))
         self._connections = threading.BoundedSemaphore(CONNECTIONS_MAX)
         self._reported = 0.0, 0
         super().__init__(("127.0.0.1" if function.loopback_only else "", function.port), _Handler)
@@ -185,8 +188,9 @@ class FunctionServer(socketserver.ThreadingTCPServer):
     def invoke(self, request: Mapping[str, str], body: bytes) -> cgi.Response:
         """Run an instance. The job's variables take precedence over the variables of `request`."""
         began_s, env = time.monotonic(), {**request, **self._env, "CONTENT_LENGTH": str(len(body))}
+        outbound = Invocation(self._client, self.function.body_bytes_max, _log)
         try:
-            with self.instances.take() as (instance, start):
+            with self.instances.take() as (instance, start), outbound.running():
                 # Refilling any earlier would compete with this thread for the interpreter.
                 output = instance.call(env, self.function.timeout_ms / 1000, body, on_start=self.instances.wake)
             response = cgi.parse_response(output)

@@ -22,7 +22,6 @@ import msgspec
 from msgspec.structs import replace
 
 from agents.network import files, host
-from agents.network.dns.resolv_conf import DOMAIN
 from agents.network.dns.resolver_launcher import DNS_PORT
 from agents.network.manager import CHECK_INTERVAL_S, NodeNetwork
 from agents.network.policy import LocalWorkload
@@ -33,7 +32,7 @@ from benchmarks.network.report import Comparison
 from benchmarks.network.throughput import children_cpu_s
 from cluster.errors import SkerryError
 from scheduler.model.networking.catalog import CatalogUpdate, Endpoint, Policy, Service, ServicePort
-from scheduler.model.networking.network import ClusterNetwork, NodeSubnet
+from scheduler.model.networking.network import DOMAIN, ClusterNetwork, NodeSubnet
 from scheduler.model.types import NetworkRule, PortMapping
 from testbed.clusters.isolated_cluster import isolated_network
 

@@ -18,6 +18,7 @@ from scheduler.model.containers.drivers import (
     runs_module,
 )
 from scheduler.model.containers.task import FUNCTION_SERVER_BYTES, SecurityContext, containers_of
+from scheduler.model.networking.allowed_hosts import AllowedHosts
 from scheduler.model.types import REQUIREMENTS_MAX, NodeTerm, PlacementRules, Requirement
 from scheduler.model.units import format_memory
 
@@ -131,6 +132,11 @@ def check_function(spec: JobSpec, memory_request_bytes: int) -> None:
     if not spec.ports or spec.ports[0].protocol != "TCP":
         hint = "add ports: [{containerPort: 8080}]"
         raise JobFileError("a function needs a TCP port as its first port", hint=hint, field="ports")
+    try:
+        AllowedHosts(function.allowed_hosts)
+    except ValueError as error:
+        hint = "write api.example.com for HTTPS, http://web.default.svc.cluster.local:8080 or http://192.0.2.1:8080"
+        raise JobFileError(f"function.allowed_hosts: {error}", hint=hint, field="function.allowed_hosts") from None
     try:
         instances = function.instances(memory_request_bytes)
     except UnitError as error:

@@ -17,10 +17,10 @@ import dns.rdatatype
 import dns.rrset
 
 from agents.network.dns.docker_names import NameIndex, is_own_name, is_visible, reverse_name
-from agents.network.dns.resolv_conf import DOMAIN
 from agents.network.policy import LocalWorkload
 from scheduler.model.networking.catalog import SERVICE_RANGE, Catalog, CatalogUpdate, Endpoint, JobEntry, Service
 from scheduler.model.networking.catalog_stream import docker_names_topic
+from scheduler.model.networking.network import DOMAIN
 
 TTL_S: Final = 5
 RECORDS_MAX: Final = 500

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from scheduler.model.containers.task import NAMESERVERS_MAX, DnsConfig
+from scheduler.model.networking.network import DOMAIN
 from scheduler.model.types import Workload
-
-DOMAIN: Final = "cluster.local"
 
 
 class ResolvConf(NamedTuple):

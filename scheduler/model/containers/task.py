@@ -31,6 +31,9 @@ NAMESERVERS_MAX = 3
 USER_ID_MAX = 65_535
 SUPPLEMENTAL_GROUPS_MAX = 32
 FUNCTION_INSTANCES_MAX = 64
+FUNCTION_HOSTS_MAX = 64
+FUNCTION_REQUESTS_MAX = 50
+"""How many outbound HTTP requests one instance of a function may make."""
 FUNCTION_SERVER_BYTES = 16 << 20
 """The part of a function's memory request that is set aside for its HTTP server and compiled code."""
 CHECKS_BYTES_MAX = 8_192
@@ -81,6 +84,14 @@ HostName = Annotated[
 ]
 IpAddress = Annotated[
     str, Meta(pattern=r"^[.:0-9a-fA-F]+$(?!\n)", max_length=45, description="an IP address such as 192.0.2.1")
+]
+AllowedHost = Annotated[
+    str,
+    Meta(
+        pattern=r"^[-_.:/*a-zA-Z0-9]+$(?!\n)",
+        max_length=300,
+        description="a host such as api.example.com or http://192.0.2.1:8080, without a user or an IPv6 address",
+    ),
 ]
 FieldPath = Annotated[
     str,
@@ -637,7 +648,14 @@ class Function(_Fields, frozen=True):
     memory: Quantity = "8Mi"
     """The memory limit of each instance. The job's memory request decides how many instances exist at once."""
     body_bytes_max: Annotated[int, Meta(ge=1, le=256 << 20)] = 1 << 20
-    """The largest request body, and the largest response."""
+    """The largest request body, and the largest response. An instance's unread outbound responses share one limit."""
+    allowed_hosts: Annotated[tuple[AllowedHost, ...], Meta(max_length=FUNCTION_HOSTS_MAX)] = field(
+        default=(), name="allowed_hosts"
+    )
+    """Where an instance may send HTTP requests, as `[SCHEME://]HOST[:PORT]`. The default scheme is `https`.
+
+    A host is a name, `*.` and a domain, an IPv4 address, or a range such as `10.0.0.0/8`.
+    """
 
     @property
     def memory_bytes(self) -> int:
@@ -646,8 +664,9 @@ class Function(_Fields, frozen=True):
 
     @property
     def instance_bytes(self) -> int:
-        """The memory to set aside for an instance with its request and response."""
-        return self.memory_bytes + 2 * self.body_bytes_max
+        """The memory to set aside for an instance with its request and response, and those that it sends and gets."""
+        bodies = 4 if self.allowed_hosts else 2
+        return self.memory_bytes + bodies * self.body_bytes_max
 
     def instances(self, request_bytes: int) -> int:
         """Return how many instances, running or warm, fit into a memory request."""

@@ -14,6 +14,7 @@ from msgspec import Meta, Struct
 
 from scheduler.model.types import Cidr, PortNumber, ShortText
 
+DOMAIN: Final = "cluster.local"
 SERVICE_RANGE: Final = "242.64.0.0/10"
 """The virtual IPs. They are part of the reserved block 240.0.0.0/4, which neither private networks nor Docker use."""
 _RESERVED_RANGES: Final = {

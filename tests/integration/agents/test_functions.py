@@ -12,13 +12,18 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from agents.sandboxer.messages import Function
+from agents.wasm import http_calls
 from agents.wasm.engine import Engine, FilterEngine
 from agents.wasm.function import FunctionServer
-from agents.wasm.types import Settings, TimedOut, Trapped
+from agents.wasm.http_client import Code
+from agents.wasm.types import InvalidModule, Settings, TimedOut, Trapped
 from testbed import wasm
+from testbed.polling import until
+from tests.support.upstream import OK, never_reply, upstream
 
 HEAD = wasm.write("Content-Type: text/plain\n\n")
 ENGINE = Engine()
+http_calls.link(ENGINE)
 
 
 @contextlib.contextmanager
@@ -155,3 +160,74 @@ def test_filter_cannot_outlast_its_timeout_with_calls_that_need_no_loop(name, ar
     with contextlib.suppress(TimedOut):
         instance.call({}, 0.1)
     assert time.thread_time() - began_s < 1
+
+
+PRINT_BUFFER = "(call $write (i32.const 1) (i32.const 4096) (i32.load (i32.const 40)))"
+
+
+def test_module_reads_the_headers_and_the_body_of_a_response():
+    with upstream() as other:
+        steps = [
+            wasm.request(other.origin),
+            *(wasm.expect(0, "headers_get_all", 1, 4096, 99, 40), PRINT_BUFFER),
+            *(wasm.expect(0, "header_get", 1, 1024, 14, 4096, 99, 40, text="Content-LENGTH"), PRINT_BUFFER),
+            *(wasm.expect(0, "body_read", 1, 4096, 1, 40), PRINT_BUFFER) * 3,
+            wasm.expect(Code.HEADER_NOT_FOUND, "header_get", 1, 1024, 6, 4096, 99, 40, text="length"),
+            wasm.expect(Code.BUFFER_TOO_SMALL, "headers_get_all", 1, 4096, 3, 40),
+            wasm.expect(Code.MEMORY_ACCESS_ERROR, "headers_get_all", 1, -4, 99, 40),
+            wasm.request(other.origin, Code.MEMORY_ACCESS_ERROR, status_at=-1),
+            wasm.expect(0, "close", 1),
+            wasm.expect(Code.INVALID_HANDLE, "close", 1),
+        ]
+        with serving(HEAD, *steps, allowed_hosts=(other.origin,)) as server:
+            assert call(server)[:2] == (200, b"content-length:2\n2ok")
+    assert other.connections == 1
+
+
+def test_function_without_a_list_a_start_function_and_a_filter_reach_nothing(capfd):
+    with upstream() as other:
+        with serving(HEAD, wasm.request(other.origin, Code.DESTINATION_NOT_ALLOWED)) as server:
+            assert call(server)[0] == 200
+        start = f"(func $s {wasm.request(other.origin, Code.RUNTIME_ERROR)}) (start $s)"
+        with serving(HEAD, more=start, allowed_hosts=(other.origin,)) as server:
+            assert call(server)[0] == 200
+        with pytest.raises(InvalidModule, match="unknown import"):
+            FilterEngine().compile(wasm.module(wasm.request(other.origin)).encode())
+    assert not other.connections
+    assert f"{other.origin} is not in function.allowed_hosts" in capfd.readouterr().err
+
+
+def test_number_of_requests_and_of_log_lines_is_limited_for_each_instance(capfd):
+    with upstream() as other:
+        steps = [wasm.request(other.origin)] * 50 + [wasm.request(other.origin, Code.TOO_MANY_SESSIONS)] * 100
+        with serving(HEAD, *steps, allowed_hosts=(other.origin,)) as server:
+            assert [call(server)[0], call(server)[0]] == [200, 200]
+    assert other.connections == 100
+    assert capfd.readouterr().err.count("may make 50 requests") == 2 * 51
+
+
+def test_request_body_and_all_open_responses_together_are_limited():
+    with upstream(b"HTTP/1.1 200 OK\r\n\r\n" + bytes(60_000)) as other:
+        steps = [
+            wasm.request(other.origin, body_bytes=100_000),
+            wasm.request(other.origin, Code.REQUEST_ERROR),
+            wasm.expect(0, "close", 1),
+            wasm.request(other.origin, Code.REQUEST_ERROR, body_bytes=100_001),
+            wasm.request(other.origin),
+        ]
+        with serving(HEAD, *steps, allowed_hosts=(other.origin,)) as server:
+            assert call(server)[0] == 200
+    assert other.connections == 3
+
+
+def test_blocked_request_stalls_no_other_instance_and_ends_at_the_timeout():
+    with (
+        upstream(never_reply) as other,
+        ThreadPoolExecutor(1) as pool,
+        serving(HEAD, wasm.request(other.origin), timeout_ms=1500, allowed_hosts=(other.origin,)) as server,
+    ):
+        blocked = pool.submit(call, server)
+        until(lambda: other.requests)
+        other.reply = OK
+        assert (call(server)[0], blocked.done()) == (200, False)
+        assert blocked.result(10)[2]["Skerry-Error"] == "function-timeout"

@@ -306,7 +306,10 @@ REVISION_FEATURES: Final[Mapping[str, Feature]] = {
         {"runtimeClassName": "auto", "security_weight": 0.9},
         {"runtimeClassName": "gvisor"},
         {"runtimeClassName": "microvm"},
-        {"function": {"timeoutSeconds": 2, "memory": "4Mi", "bodyBytesMax": 1_024}, "ports": [{"containerPort": 81}]},
+        {
+            "function": {"timeoutSeconds": 2, "memory": "4Mi", "bodyBytesMax": 1_024, "allowed_hosts": ["a.test"]},
+            "ports": [{"containerPort": 81}],
+        },
     ),
     "annotations": _one_of({"annotations": {"checksum": "a"}}, {"annotations": {"checksum": "b", "by": "fuzzer"}}),
     "process": _one_of({"workingDir": "/srv", "securityContext": _SECURITY_CONTEXT}),

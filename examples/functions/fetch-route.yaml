@@ -1,0 +1,6 @@
+# Sends the requests for fetch.localhost to the function.
+name: fetch
+match:
+  hosts: [fetch.localhost]
+backends:
+  - service: fetch
