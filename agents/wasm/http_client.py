@@ -110,6 +110,7 @@ class Response:
         status = self._parser.get_status_code()
         if status < 200:
             self.headers.clear()
+            self._has_framing = False
             return
         self.status = status
         self.is_complete = self._method == b"HEAD"

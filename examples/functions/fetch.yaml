@@ -16,7 +16,7 @@ command:
       ;; Address 0 has a buffer's address and length, 8 a byte count, 12 the status and 16 the response's handle.
       (data (i32.const 100) "GET")
       (data (i32.const 200) "Status: ???\n\n")
-      (data (i32.const 300) "Status: 502\n\nerror ??\n")
+      (data (i32.const 300) "Status: 400\n\nerror ??\n")
 
       (func $print (param $at i32) (param $length i32)
         (i32.store (i32.const 0) (local.get $at))

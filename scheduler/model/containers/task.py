@@ -648,7 +648,7 @@ class Function(_Fields, frozen=True):
     memory: Quantity = "8Mi"
     """The memory limit of each instance. The job's memory request decides how many instances exist at once."""
     body_bytes_max: Annotated[int, Meta(ge=1, le=256 << 20)] = 1 << 20
-    """The largest request body, and the largest response. An instance's unread outbound responses share one limit."""
+    """The largest request body, and the largest response. Also for outbound requests, whose unread responses add up."""
     allowed_hosts: Annotated[tuple[AllowedHost, ...], Meta(max_length=FUNCTION_HOSTS_MAX)] = field(
         default=(), name="allowed_hosts"
     )

@@ -25,7 +25,7 @@ pytestmark = [pytest.mark.root, pytest.mark.netns]
 PUBLIC, PUBLIC_NODE, NODE = "93.184.216.34", "93.184.216.35", "192.0.2.1"
 """Addresses that exist only in the test's network namespace."""
 SERVICE = "http://hello.default.svc.cluster.local:8080"
-NOT_ALLOWED, INVALID_URL, FAILED = ((502, f"error {code:02}\n") for code in (7, 10, 11))
+NOT_ALLOWED, INVALID_URL, FAILED = ((400, f"error {code:02}\n") for code in (7, 10, 11))
 
 
 @contextlib.contextmanager
