@@ -64,6 +64,7 @@ HINTS: Final = {
     "ports": "write a list such as: ports: [{name: http, containerPort: 8080}]",
     "ingress": "write a list such as: ingress: [{namespace: shop, labels: {app: web}, ports: [6379]}]",
     "egress": "write a list such as: egress: [{labels: {app: db}, ports: [5432]}, {cidr: 192.0.2.0/24}]",
+    "allowed_hosts": "write a list such as [api.example.com, 'http://192.0.2.1:8080'], without users or IPv6 addresses",
     "cidr": "write an IPv4 range, such as 192.0.2.0/24",
     "except": "write IPv4 ranges within cidr, such as: except: [192.0.2.128/25]",
     "subdomain": "name a service, with lowercase letters, digits and hyphens",

@@ -85,14 +85,7 @@ HostName = Annotated[
 IpAddress = Annotated[
     str, Meta(pattern=r"^[.:0-9a-fA-F]+$(?!\n)", max_length=45, description="an IP address such as 192.0.2.1")
 ]
-AllowedHost = Annotated[
-    str,
-    Meta(
-        pattern=r"^[-_.:/*a-zA-Z0-9]+$(?!\n)",
-        max_length=300,
-        description="a host such as api.example.com or http://192.0.2.1:8080, without a user or an IPv6 address",
-    ),
-]
+AllowedHost = Annotated[str, Meta(pattern=r"^[-_.:/*a-zA-Z0-9]+$(?!\n)", max_length=300)]
 FieldPath = Annotated[
     str,
     Meta(
