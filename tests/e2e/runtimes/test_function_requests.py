@@ -18,7 +18,7 @@ import yaml
 from testbed.clusters.dev_cluster import EXAMPLES
 from testbed.clusters.isolated_cluster import RESOLVER, isolated_cluster
 from testbed.polling import until
-from tests.support.upstream import OK, certify, redirect_to, upstream
+from tests.support.agents.upstream import OK, certify, redirect_to, upstream
 
 pytestmark = [pytest.mark.root, pytest.mark.netns]
 

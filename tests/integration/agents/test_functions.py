@@ -19,7 +19,7 @@ from agents.wasm.http_client import Code
 from agents.wasm.types import InvalidModule, Settings, TimedOut, Trapped
 from testbed import wasm
 from testbed.polling import until
-from tests.support.upstream import OK, never_reply, upstream
+from tests.support.agents.upstream import OK, never_reply, upstream
 
 HEAD = wasm.write("Content-Type: text/plain\n\n")
 ENGINE = Engine()

@@ -10,7 +10,7 @@ import time
 import pytest
 
 from agents.wasm.http_client import CallFailed, Client, Code
-from tests.support.upstream import OK, certify, never_reply, redirect_to, upstream
+from tests.support.agents.upstream import OK, certify, never_reply, redirect_to, upstream
 
 
 def send(client, url, method=b"GET", headers=b"", body=b"", timeout_s=20.0):
