@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-BASELINE: Final = 17
+BASELINE: Final = 18
 """The format of every data directory, and the version of the link, session and sandboxer protocols.
 
 Until the first tagged release, raise it for any incompatible change, such as a new effect of a command. Older
