@@ -8,9 +8,9 @@ from math import inf
 
 from chaos.checkers.base import ORDER_TOLERANCE_S, Finding, Verdict
 from chaos.history.operations import absent_from_s
+from chaos.trace.clients.writes import lost_first_attempts
 from chaos.trace.events import Event, Trace
 from chaos.trace.faults import known_faults
-from chaos.trace.writes import lost_first_attempts
 from scheduler.state.apply.clock_steps import STEP_MS
 
 

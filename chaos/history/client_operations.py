@@ -1,7 +1,7 @@
 """The operations of a system's clients, from `operation` events, and the outages that those clients saw.
 
-An outage is defined as in `chaos.trace.outages`. The trace cannot show which allocations are connected, however, so
-only the clients' own results decide whether one client's trouble was shared by the others.
+An outage is defined as in `chaos.trace.clients.outages`. The trace cannot show which allocations are connected,
+however, so only the clients' own results decide whether one client's trouble was shared by the others.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from msgspec.structs import replace
 
 from chaos.history.jepsen import READS, Verdict
 from chaos.history.wording import show, show_transaction
+from chaos.trace.clients.outages import OUTAGE_MIN_MS, STALL_MS
+from chaos.trace.clients.writes import load_note
 from chaos.trace.events import Event, Trace
 from chaos.trace.faults import fault_intervals
 from chaos.trace.members import member_name
-from chaos.trace.outages import OUTAGE_MIN_MS, STALL_MS
-from chaos.trace.writes import load_note
 from cluster.trace_codes import NoteCode
 
 STALL_FACTOR = 4

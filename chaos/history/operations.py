@@ -8,9 +8,9 @@ from typing import Any, Final
 
 from msgspec import Struct
 
+from chaos.trace.clients.writes import lost_first_attempts
 from chaos.trace.events import Event, Trace
 from chaos.trace.provisional import provisionally_edited
-from chaos.trace.writes import lost_first_attempts
 
 NEVER: Final = float("inf")
 """The return time of an operation that got no response."""

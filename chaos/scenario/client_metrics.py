@@ -18,8 +18,8 @@ from chaos.history.client_operations import (
 from chaos.history.jepsen import Verdict
 from chaos.scenario.recovery import Recovery, last_heal_ms
 from chaos.scenario.results import RunResult
+from chaos.trace.clients.writes import load_note
 from chaos.trace.events import Trace
-from chaos.trace.writes import load_note
 from chaos.verdict.claims import RECOVERED
 from cluster.trace_codes import NoteCode
 

@@ -13,7 +13,7 @@ from chaos.cluster_status import StatusReader, until
 from chaos.faults.steps import ScheduledFault
 from chaos.scenario.schema import CRASH_LEAD_S, HttpLoad, parse_seconds
 from chaos.system.waiting import is_set_within
-from chaos.trace.load_jobs import load_job_name
+from chaos.trace.clients.load_jobs import load_job_name
 from chaos.trace.members import job_of
 from chaos.verdict.claims import Claim, Status
 from scheduler.model.responses.services import ServiceResponse

@@ -24,7 +24,7 @@ from chaos.history.recorder import Recorder
 from chaos.scenario.clients import LockClient
 from chaos.scenario.schema import Load, parse_seconds
 from chaos.system.waiting import is_set_within
-from chaos.trace.load_jobs import load_job_name
+from chaos.trace.clients.load_jobs import load_job_name
 from chaos.trace.members import member_name
 from cluster.serialization.encoding import without_defaults
 from cluster.trace_codes import NoteCode

@@ -24,14 +24,14 @@ from chaos.trace.attempts import (
     placed_attempts,
     relocations,
 )
+from chaos.trace.clients.http_requests import http_requests
+from chaos.trace.clients.load_jobs import belongs_to_run
+from chaos.trace.clients.outages import outages_of
+from chaos.trace.clients.writes import Write, load_note, measured_writes, percentile, write_results, writes
 from chaos.trace.events import Event, Trace
 from chaos.trace.faults import ROUNDING_S, fault_intervals
-from chaos.trace.http_requests import http_requests
-from chaos.trace.load_jobs import belongs_to_run
 from chaos.trace.members import member_restarts
-from chaos.trace.outages import outages_of
 from chaos.trace.provisional import dropped_requests, is_provisional_ack, merge_decisions
-from chaos.trace.writes import Write, load_note, measured_writes, percentile, write_results, writes
 from chaos.verdict.causes import leader_losses, leadership_trigger, node_trigger
 from cluster.trace_codes import NoteCode
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from msgspec import Struct
 
+from chaos.trace.clients.writes import load_note
 from chaos.trace.events import Event, Trace
-from chaos.trace.writes import load_note
 from cluster.trace_codes import NoteCode
 
 

@@ -16,11 +16,11 @@ from typing import Any, Final, TextIO
 
 import msgspec
 
+from chaos.trace.clients.outages import outages
+from chaos.trace.clients.writes import writes
 from chaos.trace.events import Event, Incarnation, Trace
 from chaos.trace.faults import injected_faults
 from chaos.trace.observed import observed_faults
-from chaos.trace.outages import outages
-from chaos.trace.writes import writes
 
 CSV_COLUMNS: Final = ("time_s", "unix_s", "node", "incarnation", "number", "kind", "label", "fields")
 SHIVIZ_PARSER: Final = r"(?<host>\S*) (?<clock>{.*})\n(?<event>.*)"

@@ -13,10 +13,10 @@ from itertools import permutations
 
 from msgspec.structs import replace
 
+from chaos.trace.clients.writes import load_note
 from chaos.trace.events import Event, Trace
 from chaos.trace.faults import HEALTHY, fault_intervals
 from chaos.trace.reachability import Phase
-from chaos.trace.writes import load_note
 from cluster.faults.effects import LinkEffect, Pair
 from cluster.trace_codes import NoteCode
 

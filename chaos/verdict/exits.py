@@ -14,11 +14,11 @@ from typing import Any, Final, Literal, TypedDict
 from agents.faults.crashes.kernel import CRASH_SIGNALS
 from agents.sandboxer.protocol import MAIN
 from chaos.redaction import hide
+from chaos.trace.clients.writes import load_note
 from chaos.trace.events import Event, Trace
 from chaos.trace.faults import FaultInterval, fault_intervals
 from chaos.trace.members import job_of, member_name, member_restarts
 from chaos.trace.syncs import FAILURE_REACTION_S, IO_ERROR, SyncErrors
-from chaos.trace.writes import load_note
 from chaos.verdict import crash_logs
 from chaos.verdict.child_crashes import SIGNAL_CODE_BASE, ChildCrashes, signal_of
 from chaos.verdict.claims import NO_CRASH, Claim

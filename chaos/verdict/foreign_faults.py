@@ -10,10 +10,10 @@ import contextlib
 
 from chaos.backends.protocols import LiveBackend
 from chaos.errors import ProxyUnreachable
+from chaos.trace.clients.writes import load_note
 from chaos.trace.events import Event, Trace
 from chaos.trace.faults import injected_faults
 from chaos.trace.observed import observed_faults
-from chaos.trace.writes import load_note
 from cluster.faults.effects import EVERY_NAMESPACE
 from cluster.trace_codes import NoteCode
 

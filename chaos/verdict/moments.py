@@ -8,9 +8,9 @@ from msgspec.structs import replace
 
 from chaos.checkers import Finding
 from chaos.history.client_operations import measured_outages
+from chaos.trace.clients.outages import outages, outages_by_side
+from chaos.trace.clients.writes import load_note
 from chaos.trace.events import Event, Trace
-from chaos.trace.outages import outages, outages_by_side
-from chaos.trace.writes import load_note
 from chaos.verdict.claims import Claim
 from cluster.trace_codes import NoteCode
 

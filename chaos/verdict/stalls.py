@@ -21,9 +21,9 @@ from itertools import pairwise
 from pathlib import Path
 from typing import ClassVar, Final, Literal, TypeVar
 
+from chaos.trace.clients.writes import load_note
 from chaos.trace.events import Trace
 from chaos.trace.processes import STARVED_SHARE
-from chaos.trace.writes import load_note
 from chaos.verdict.claims import Claim
 from cluster.trace_codes import NoteCode
 

@@ -25,7 +25,7 @@ from chaos.faults.steps import ScheduledFault, Step, check_fault
 from chaos.scenario.load import LoadGenerator
 from chaos.scenario.purge import purge_jobs
 from chaos.scenario.schema import STEPS_MAX, Load
-from chaos.trace.writes import percentile
+from chaos.trace.clients.writes import percentile
 from cluster.errors import SkerryError
 from cluster.faults.effects import LinkEffect, NodeAction, NodeEffect
 from skerry.errors import DashboardConflict

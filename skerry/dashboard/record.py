@@ -13,11 +13,11 @@ from chaos.report.pages.page import write_report
 from chaos.scenario.judging.expectations import invariant_claims
 from chaos.scenario.metrics import metrics
 from chaos.scenario.results import REPORT_FILE, SCENARIO_FILE, TRACE_DIRECTORY, RunResult, write_result
+from chaos.trace.clients.writes import load_note
 from chaos.trace.events import Trace
 from chaos.trace.excerpt.checkpoint import Checkpoint, advance, write_trace
 from chaos.trace.excerpt.compaction import compact
 from chaos.trace.reader import read_trace
-from chaos.trace.writes import load_note
 from cluster.errors import SkerryError
 from cluster.telemetry.trace import hybrid_floor
 from cluster.trace_codes import NoteCode

@@ -25,8 +25,8 @@ from chaos.backends.live import Cluster, heal_everything, open_backend
 from chaos.backends.protocols import ApiResponse, LiveBackend
 from chaos.errors import ResponseInvalid, SelectorUnresolved
 from chaos.faults.steps import Step
+from chaos.trace.clients.load_jobs import is_load_job
 from chaos.trace.events import FLUSH_MS
-from chaos.trace.load_jobs import is_load_job
 from cluster.auth import ISSUED_PREFIX
 from cluster.errors import SkerryError
 from cluster.http.problems import PROBLEM_TYPE, problem_of

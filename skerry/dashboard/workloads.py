@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from yarl import URL
 
 from chaos.backends.protocols import ApiResponse
-from chaos.trace.load_jobs import is_load_job
+from chaos.trace.clients.load_jobs import is_load_job
 from scheduler.model.responses.applications import ApplicationResponse
 from scheduler.model.responses.base import PageResponse
 from scheduler.model.responses.jobs import JobDetail, JobList, JobSpecification, JobSummary

@@ -12,10 +12,10 @@ from chaos.report.follow.allocations import allocation_lives
 from chaos.report.follow.life import Life
 from chaos.report.follow.nodes import node_lives
 from chaos.report.follow.writes import WriteFollower
+from chaos.trace.clients.load_jobs import without_tag
+from chaos.trace.clients.writes import Write, measured_writes, writes
 from chaos.trace.events import Trace
-from chaos.trace.load_jobs import without_tag
 from chaos.trace.provisional import is_provisional_ack
-from chaos.trace.writes import Write, measured_writes, writes
 
 FOLLOWED_MAX: Final = 2_000
 """The most writes, and the most allocations, whose lives a page contains."""

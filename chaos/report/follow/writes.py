@@ -7,11 +7,11 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import accumulate, pairwise
 
 from chaos.report.follow.life import Life, Step, life_of, moment_of, short
+from chaos.trace.clients.writes import WRITES
 from chaos.trace.events import Event, Trace
 from chaos.trace.placements import first_applied
 from chaos.trace.provisional import is_provisional_ack, merge_decisions
 from chaos.trace.sentence import join_names
-from chaos.trace.writes import WRITES
 
 NOT_IN_A_LOG = "the trace does not show it in any log"
 _WITHOUT_EFFECT = "its entry was committed, but changed no job"

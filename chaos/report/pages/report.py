@@ -31,14 +31,14 @@ from chaos.report.story.headlines import Headline, headlines
 from chaos.report.story.system import describe_lasting_failures
 from chaos.scenario.results import RunResult
 from chaos.scenario.schema import MINIMUMS
+from chaos.trace.clients.http_requests import http_requests
+from chaos.trace.clients.outages import Outage, outages, outages_by_side
+from chaos.trace.clients.writes import WRITES, Write, load_note, measured_writes, percentile_ms, writes
 from chaos.trace.clock import never_started, run_clock, run_since_s
 from chaos.trace.events import Event, Trace
-from chaos.trace.http_requests import http_requests
 from chaos.trace.members import member_roles, system_run
-from chaos.trace.outages import Outage, outages, outages_by_side
 from chaos.trace.reachability import by_failed_direction, failed_direction
 from chaos.trace.sentence import duration, pluralise, wall_time
-from chaos.trace.writes import WRITES, Write, load_note, measured_writes, percentile_ms, writes
 from cluster.trace_codes import NoteCode
 
 AFTER_LOAD_S = 5

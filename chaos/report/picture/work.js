@@ -21,7 +21,7 @@ const BELIEFS = {
   none: 'the majority does not know of it',
 };
 
-/** Leave out the namespace, and the tag that chaos/trace/load_jobs.py gives to the jobs of a load. */
+/** Leave out the namespace, and the tag that chaos/trace/clients/load_jobs.py gives to the jobs of a load. */
 export const chipName = (allocation) => allocation.split('/').pop().replace(/^(load.*)-[0-9a-f]{5}(?=\.)/, '$1');
 
 /**

@@ -10,10 +10,11 @@ from msgspec.structs import replace
 
 from chaos.faults.descriptions import described_faults, leader_at
 from chaos.report.story.faults import majority_contact
+from chaos.trace.clients.outages import IDLE_MS, Outage, outages, outages_by_side
+from chaos.trace.clients.writes import Write, measured_writes, percentile_ms
 from chaos.trace.events import Event, Trace
 from chaos.trace.facts import Disconnected, NoAcknowledgement
 from chaos.trace.observed import observed_faults
-from chaos.trace.outages import IDLE_MS, Outage, outages, outages_by_side
 from chaos.trace.reachability import Phase, failed_direction, phase_at, phases_between, reachability
 from chaos.trace.sentence import (
     REPEAT_GAP_MS,
@@ -28,7 +29,6 @@ from chaos.trace.sentence import (
     sentence_during,
     series,
 )
-from chaos.trace.writes import Write, measured_writes, percentile_ms
 from chaos.verdict.causes import (
     Cause,
     faults_begun,

@@ -12,10 +12,10 @@ from msgspec import Struct, field
 
 from chaos.faults.descriptions import described_faults
 from chaos.report.story.availability import partial_outages, side_name
+from chaos.trace.clients.outages import outages
+from chaos.trace.clients.writes import measured_writes, percentile_ms
 from chaos.trace.events import Event, Trace
-from chaos.trace.outages import outages
 from chaos.trace.sentence import duration, elapsed
-from chaos.trace.writes import measured_writes, percentile_ms
 from chaos.verdict.causes import leaders
 
 EVENT_CHARS_MAX = 300

@@ -20,14 +20,14 @@ from chaos.report.story.system import NEVER_STARTED, describe_clients, describe_
 from chaos.report.story.users import describe_requests
 from chaos.report.story.violation import describe_violation
 from chaos.report.story.workloads import disruption, workload_summary
+from chaos.trace.clients.http_requests import http_requests
+from chaos.trace.clients.outages import Outage, outages
+from chaos.trace.clients.writes import Write, load_note, measured_writes, percentile_ms
 from chaos.trace.clock import never_started
 from chaos.trace.events import Trace
-from chaos.trace.http_requests import http_requests
 from chaos.trace.members import system_run
 from chaos.trace.observed import BRIEF_MS, notable_faults, observed_faults
-from chaos.trace.outages import Outage, outages
 from chaos.trace.sentence import duration, elapsed, join_names, join_some, pluralise
-from chaos.trace.writes import Write, load_note, measured_writes, percentile_ms
 from chaos.verdict.causes import LeaderLoss, leader_losses, leaders, stall_before, timeout_growths
 from chaos.verdict.stalls import meanwhile
 from cluster.trace_codes import NoteCode

@@ -9,6 +9,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from chaos.trace.attempts import attempts, running_at
+from chaos.trace.clients.writes import write_results, writes
 from chaos.trace.events import Event, Trace
 from chaos.trace.facts import RanOn
 from chaos.trace.provisional import is_provisional_ack, log_position, merge_decisions
@@ -22,7 +23,6 @@ from chaos.trace.sentence import (
     sentence_at,
     sentence_during,
 )
-from chaos.trace.writes import write_results, writes
 from scheduler.model.provisional import is_provisional, origin_replica
 
 SUBJECTS_MAX = 4

@@ -46,6 +46,7 @@ from chaos.report.story.workloads import (
     workloads,
     write_outcomes,
 )
+from chaos.trace.clients.writes import measured_writes
 from chaos.trace.clock import never_started, run_clock
 from chaos.trace.events import Event, Trace
 from chaos.trace.facts import Fact
@@ -61,7 +62,6 @@ from chaos.trace.sentence import (
     sentence_at,
     series,
 )
-from chaos.trace.writes import measured_writes
 from chaos.verdict.causes import faults_begun
 from chaos.verdict.claims import Claim
 

@@ -19,6 +19,7 @@ from chaos.history.client_operations import (
 )
 from chaos.history.jepsen import Verdict
 from chaos.report.story.workloads import describe_exit, disruption, distinct_exits
+from chaos.trace.clients.writes import measured_writes
 from chaos.trace.events import Event, Trace
 from chaos.trace.faults import fault_intervals
 from chaos.trace.members import (
@@ -34,7 +35,6 @@ from chaos.trace.members import (
 from chaos.trace.provisional import log_position
 from chaos.trace.sentence import TimedSentence, bursts, duration, elapsed, join_names, join_some, pluralise, sentence_at
 from chaos.trace.syncs import SyncErrors
-from chaos.trace.writes import measured_writes
 from chaos.verdict.stalls import meanwhile, recorded_stall
 
 NEVER_STARTED = "The scenario never started, so it tested nothing."

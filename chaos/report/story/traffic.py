@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 
 from chaos.faults.descriptions import CLAUSES_MAX, DescribedFault, described_faults, link_blocks, routes
+from chaos.trace.clients.writes import load_note
 from chaos.trace.events import Trace
 from chaos.trace.faults import fault_intervals
 from chaos.trace.members import (
@@ -20,7 +21,6 @@ from chaos.trace.packets.coverage import first_between
 from chaos.trace.packets.links import Links, Silence, links_of
 from chaos.trace.packets.model import Packet, Traffic
 from chaos.trace.sentence import Sentence, TimedSentence, bursts, duration, join_names, join_some, pluralise
-from chaos.trace.writes import load_note
 from cluster.faults.effects import Pair
 from cluster.trace_codes import NoteCode
 

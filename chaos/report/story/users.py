@@ -6,8 +6,8 @@ from collections import Counter
 from collections.abc import Sequence
 
 from chaos.faults.descriptions import described_faults
+from chaos.trace.clients.http_requests import HttpRequest, http_requests, latency_percentile_ms
 from chaos.trace.events import Event, Trace
-from chaos.trace.http_requests import HttpRequest, http_requests, latency_percentile_ms
 from chaos.trace.sentence import TimedSentence, duration, join_some, pluralise, sentence_at
 
 BURST_GAP_S = 1.0

@@ -24,10 +24,11 @@ from chaos.trace.attempts import (
     placed_attempts,
     relocations,
 )
+from chaos.trace.clients.load_jobs import belongs_to_run
+from chaos.trace.clients.writes import write_results, writes
 from chaos.trace.events import Event, Trace
 from chaos.trace.facts import Acknowledged, Ended, Placed, Replaced
 from chaos.trace.faults import ROUNDING_S
-from chaos.trace.load_jobs import belongs_to_run
 from chaos.trace.members import member_name, member_starts
 from chaos.trace.nodes import node_changes
 from chaos.trace.observed import notable_faults
@@ -43,7 +44,6 @@ from chaos.trace.sentence import (
     sentence_during,
     series,
 )
-from chaos.trace.writes import write_results, writes
 from scheduler.model.provisional import is_provisional
 
 EXIT_REASONS = {"lease": "the node's lease expired", "timeout": "the deadline was exceeded"}

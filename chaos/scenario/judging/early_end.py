@@ -22,8 +22,8 @@ from chaos.scenario.judging.system import judge_system
 from chaos.system.evidence import SystemEvidence
 from chaos.system.experiment import SystemExperiment
 from chaos.system.recent_crashes import SETTLE_S
+from chaos.trace.clients.writes import load_note
 from chaos.trace.events import Event, Trace
-from chaos.trace.writes import load_note
 from chaos.verdict.assertions import is_waived
 from chaos.verdict.child_crashes import REPORT_DELAY_S
 from chaos.verdict.exits import DAMAGE_NOTICED_S

@@ -9,8 +9,8 @@ from chaos.checkers.runner import CheckResult
 from chaos.scenario.metrics import counted_elections
 from chaos.scenario.recovery import Recovery
 from chaos.scenario.schema import MINIMUMS, PER_ALLOCATION
+from chaos.trace.clients.writes import load_note
 from chaos.trace.events import Trace
-from chaos.trace.writes import load_note
 from chaos.verdict.causes import election_timeout_ms, is_observed, leader_losses
 from chaos.verdict.claims import STATUS_OF, Claim, Kind
 from chaos.verdict.stalls import OVERLOAD_SHARE, StallMeter, describe_stall

@@ -24,11 +24,11 @@ from chaos.scenario.judging.system import judge_system
 from chaos.scenario.metrics import metrics, recovery, sides, sometimes, system_sometimes
 from chaos.scenario.recovery import Recovery
 from chaos.scenario.results import TRACE_DIRECTORY, RunResult, read_result
+from chaos.trace.clients.writes import load_note
 from chaos.trace.clock import never_started
 from chaos.trace.events import Trace
 from chaos.trace.faults import RESTART, fault_intervals
 from chaos.trace.reader import read_trace
-from chaos.trace.writes import load_note
 from chaos.verdict.assertions import is_waived
 from chaos.verdict.claims import HARNESS, HEALED, UNDISTURBED, Claim, unreached_claims, validity_claim, why_cut_short
 from chaos.verdict.foreign_faults import foreign_fault, observed_fault

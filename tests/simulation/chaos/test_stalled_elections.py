@@ -11,8 +11,8 @@ from chaos.scenario.results import RunResult
 from chaos.scenario.runner import Run, evaluate_run
 from chaos.scenario.schema import parse_scenario
 from chaos.simulation import scenarios
+from chaos.trace.clients.writes import load_note
 from chaos.trace.events import Trace
-from chaos.trace.writes import load_note
 from chaos.verdict.causes import election_timeout_ms, leader_losses
 from cluster.trace_codes import NoteCode
 

@@ -25,9 +25,9 @@ from chaos.scenario.judging.judgement import ended_early
 from chaos.scenario.live import run_scenario
 from chaos.scenario.results import RunResult
 from chaos.scenario.schema import parse_scenario
+from chaos.trace.clients.load_jobs import belongs_to_run
 from chaos.trace.excerpt.checkpoint import Checkpoint, RunTrace, save_checkpoint
 from chaos.trace.faults import fault_intervals
-from chaos.trace.load_jobs import belongs_to_run
 from chaos.trace.reader import damage, read_trace
 from skerry.dev.control import DevCluster, RemoteCluster
 from skerry.errors import Unreachable

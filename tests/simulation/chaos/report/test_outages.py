@@ -16,8 +16,8 @@ from hypothesis import strategies as st
 from chaos.report.story.headlines import headlines
 from chaos.scenario.schema import parse_scenario
 from chaos.simulation.scenarios import run_scenario
+from chaos.trace.clients.outages import outages, outages_by_side
 from chaos.trace.events import Trace
-from chaos.trace.outages import outages, outages_by_side
 from chaos.trace.reader import read_trace
 from chaos.trace.sentence import duration
 from tests.support.budget import SOAK

@@ -14,11 +14,11 @@ from chaos.report.pages.timeline import absences
 from chaos.report.story.headlines import headlines
 from chaos.report.story.summary import explain_trace
 from chaos.report.story.workloads import workload_summary
+from chaos.trace.clients.outages import outages
 from chaos.trace.events import Trace
 from chaos.trace.excerpt.compaction import compact
 from chaos.trace.faults import fault_intervals
 from chaos.trace.observed import observed_faults
-from chaos.trace.outages import outages
 from chaos.trace.reachability import phase_at
 from chaos.verdict.causes import leader_losses
 from chaos.verdict.foreign_faults import observed_fault

@@ -10,7 +10,7 @@ from chaos.faults.descriptions import described_faults
 from chaos.faults.registry import FAULTS
 from chaos.report.story.headlines import headlines
 from chaos.report.story.summary import explain_trace
-from chaos.trace.outages import outages, outages_by_side
+from chaos.trace.clients.outages import outages, outages_by_side
 from cluster.trace_codes import RoleCause
 from testbed.traces.faults import on_links
 from tests.support.traces.builder import ALL, TraceBuilder, started_cluster

@@ -7,7 +7,7 @@ import pytest
 from yarl import URL
 
 from chaos.backends.protocols import ApiResponse, NoResponse, NotSent
-from chaos.trace.load_jobs import is_load_job
+from chaos.trace.clients.load_jobs import is_load_job
 from scheduler.model.responses.jobs import JobList
 from scheduler.model.responses.usage import UsageResponse
 from skerry.dashboard import monitor

@@ -12,7 +12,7 @@ from chaos.report.pages.moves import moved_allocations
 from chaos.report.pages.plot import Axis
 from chaos.report.pages.report import Report, violations
 from chaos.scenario.results import RunResult
-from chaos.trace.outages import outages_by_side
+from chaos.trace.clients.outages import outages_by_side
 from chaos.verdict.claims import Claim
 from cluster.trace_codes import NoteCode
 from testbed.traces.faults import KILLED

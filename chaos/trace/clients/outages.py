@@ -19,9 +19,9 @@ from itertools import groupby
 
 from msgspec import Struct
 
+from chaos.trace.clients.writes import Write, writes
 from chaos.trace.events import Event, Trace
 from chaos.trace.reachability import phase_at, phases_between, reachability
-from chaos.trace.writes import Write, writes
 
 OUTAGE_MIN_MS = 100
 """Shorter interruptions are not outages."""

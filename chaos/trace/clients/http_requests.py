@@ -6,8 +6,8 @@ from collections.abc import Sequence
 
 from msgspec import Struct
 
+from chaos.trace.clients.writes import percentile
 from chaos.trace.events import Event, Trace
-from chaos.trace.writes import percentile
 
 
 class HttpRequest(Struct, frozen=True):
