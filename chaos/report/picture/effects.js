@@ -1,8 +1,25 @@
 // The effects of faults on links and machines, and how each is labelled.
 
+/** @typedef {keyof Api.LinkEffect | keyof Api.NodeEffect | keyof Api.NodeAction} EffectField */
+/** @typedef {{ label: string, fields: EffectField[], mark: string, tone: string }} Effect */
+/** @typedef {{ links: Api.ImpairedLink[], sides?: string[][] }} Network */
+/** @typedef {Api.Member['process'] | undefined} ProcessState */
+
+/** @type {EffectField[]} */
 const BLOCKING = ['cut', 'reset'];
 const DNS = 'DNS'; // as in cluster/faults/effects.py
+
+/**
+ * @param {string} label
+ * @param {EffectField[]} fields
+ */
 const severe = (label, fields) => ({ label, fields, mark: '✕', tone: 'bad' });
+
+/**
+ * @param {string} label
+ * @param {EffectField[]} fields
+ * @param {string} [mark]
+ */
 const mild = (label, fields, mark = '≈') => ({ label, fields, mark, tone: 'warn' });
 
 // How each effect is drawn. `fields` are those of the structs in cluster/faults/effects.py that can cause it.
@@ -19,6 +36,11 @@ export const EFFECTS = {
   badLinks: mild('bad links', ['silence', 'port']),
 };
 
+/** @type {Partial<Record<NonNullable<ProcessState>, 'paused' | 'killed'>>} */
+const HALTED = { paused: 'paused', stopped: 'killed' };
+/** @type {Partial<Record<NonNullable<ProcessState>, string>>} */
+const ABSENT = { exited: 'exited', unresponsive: 'no response' };
+
 // The worst comes first, because a shape has room for one tag.
 const MACHINE_EFFECTS = [
   severe('hung disk', ['disk_hung']),
@@ -28,23 +50,47 @@ const MACHINE_EFFECTS = [
   severe('bad clock', ['clock_offset_ms', 'clock_drift_ppm']),
 ];
 
-export const causes = (fault, { fields }) => fields.some((field) => fault.effect[field] || fault.action[field]);
-
-const indexes = new WeakMap();
-
-/** Return the fault on the link from one process to another, if any. `network.links` has the impaired links. */
-export function impairment({ links }, from, to) {
-  if (!indexes.has(links)) indexes.set(links, new Map(links.map((link) => [`${link.from} ${link.to}`, link])));
-  return indexes.get(links).get(`${from} ${to}`);
+/**
+ * @param {Pick<Api.Injected, 'effect' | 'action'>} fault
+ * @param {Effect} effect
+ */
+export function causes(fault, { fields }) {
+  /** @type {Partial<Record<EffectField, unknown>>[]} */
+  const parts = [fault.effect, fault.action];
+  return fields.some((field) => parts.some((part) => part[field]));
 }
 
-export const isBlocked = (link) => Boolean(link?.cut || link?.reset) && !link.port;
-/** Return the word for a process that an injected fault keeps from running. */
-export const halted = (process) => ({ paused: 'paused', stopped: 'killed' })[process];
-/** Return the word for a process that is out of order, although no fault was injected into it. */
-export const absent = (process) => ({ exited: 'exited', unresponsive: 'no response' })[process];
+/** @type {WeakMap<Api.ImpairedLink[], Map<string, Api.ImpairedLink>>} */
+const indexes = new WeakMap();
 
-/** Describe a link's impairment in a few words. */
+/**
+ * Return the fault on the link from one process to another, if any. `network.links` has the impaired links.
+ * @param {Network} network
+ * @param {string} from
+ * @param {string} to
+ */
+export function impairment({ links }, from, to) {
+  if (!indexes.has(links)) indexes.set(links, new Map(links.map((link) => [`${link.from} ${link.to}`, link])));
+  return indexes.get(links)?.get(`${from} ${to}`);
+}
+
+/** @param {Api.ImpairedLink | undefined} link */
+export const isBlocked = (link) => Boolean(link && (link.cut || link.reset) && !link.port);
+/**
+ * Return the word for a process that an injected fault keeps from running.
+ * @param {ProcessState} process
+ */
+export const halted = (process) => (process ? HALTED[process] : undefined);
+/**
+ * Return the word for a process that is out of order, although no fault was injected into it.
+ * @param {ProcessState} process
+ */
+export const absent = (process) => (process ? ABSENT[process] : undefined);
+
+/**
+ * Describe a link's impairment in a few words.
+ * @param {Api.ImpairedLink | undefined} link
+ */
 export function describeLink(link) {
   if (!link) return 'healthy';
   if (link.cut && !link.port) return 'cut';
@@ -59,7 +105,12 @@ export function describeLink(link) {
   ].filter(Boolean).join(', ') || 'impaired';
 }
 
-/** Return the effect on all links between `id` and `peers`, in at least one direction, or else on its DNS. */
+/**
+ * Return the effect on all links between `id` and `peers`, in at least one direction, or else on its DNS.
+ * @param {Network} network
+ * @param {string} id
+ * @param {string[]} peers
+ */
 export function linksEffect(network, id, peers) {
   const others = peers.filter((peer) => peer !== id);
   const onDns = impairment(network, DNS, id) ? EFFECTS.badDns : null;
@@ -72,12 +123,14 @@ export function linksEffect(network, id, peers) {
   if (inbound.every(isBlocked)) return EFFECTS.inboundBlocked;
   const impaired = [outbound, inbound].find((links) => links.every(Boolean));
   if (!impaired) return onDns;
-  return impaired.some((link) => link.silence || link.port) ? EFFECTS.badLinks : EFFECTS.slowLinks;
+  return impaired.some((link) => link?.silence || link?.port) ? EFFECTS.badLinks : EFFECTS.slowLinks;
 }
 
 /**
  * Whether no chain of open links connects a replica to a majority of `replicas`.
  * @param {Api.Picture} state
+ * @param {string} id
+ * @param {string[]} replicas
  */
 function isInMinority(state, id, replicas) {
   const side = [id];
@@ -95,6 +148,7 @@ function isInMinority(state, id, replicas) {
 /**
  * Return the worst effect on the disk or the clock of a replica or node, or null.
  * @param {Api.Picture} state
+ * @param {string} id
  */
 function machineEffect(state, id) {
   const faults = state.machine_faults[id] ?? [];
@@ -104,9 +158,11 @@ function machineEffect(state, id) {
 /**
  * Return the effect on a replica or node as a whole, or null.
  * @param {Api.Picture} state
+ * @param {Api.Member | Api.Node} member
  */
 export function effectOn(state, { id, process }) {
-  if (halted(process)) return EFFECTS[halted(process)];
+  const halt = halted(process);
+  if (halt) return EFFECTS[halt];
   const replicas = state.replicas.map((replica) => replica.id);
   const effect = linksEffect(state, id, replicas);
   if (state.is_system) return effect;

@@ -1,6 +1,10 @@
 // The allocations in the picture: what really runs, beside what the majority believes.
 
 import { h } from './dom.js';
+import { shortName } from './shapes.js';
+
+/** @import { Options } from './picture.js' */
+/** @import { Picker } from './shapes.js' */
 
 const CHIPS_MAX = 6; // on one node
 const WAITING_MAX = 12;
@@ -21,12 +25,16 @@ const BELIEFS = {
   none: 'the majority does not know of it',
 };
 
-/** Leave out the namespace, and the tag that chaos/trace/clients/load_jobs.py gives to the jobs of a load. */
-export const chipName = (allocation) => allocation.split('/').pop().replace(/^(load.*)-[0-9a-f]{5}(?=\.)/, '$1');
+/**
+ * Leave out the namespace, and the tag that chaos/trace/clients/load_jobs.py gives to the jobs of a load.
+ * @param {string} allocation
+ */
+export const chipName = (allocation) => shortName(allocation).replace(/^(load.*)-[0-9a-f]{5}(?=\.)/, '$1');
 
 /**
  * @param {Api.Copy} copy
- * @param {import('./picture.js').Options} options
+ * @param {Options} options
+ * @param {Picker} pick
  */
 function chip(copy, { focus }, pick) {
   const { allocation, node, state, belief, is_provisional: isProvisional } = copy;
@@ -45,10 +53,13 @@ function chip(copy, { focus }, pick) {
 /**
  * Draw the copies on one node.
  * @param {Api.Picture} state
- * @param {import('./picture.js').Options} options
+ * @param {string} node
+ * @param {Options} options
+ * @param {Picker} pick
  */
 export function copiesOn(state, node, options, pick) {
   const order = Object.keys(STATES);
+  /** @param {Api.Copy} copy */
   const rank = (copy) =>
     options.focus?.includes(copy.allocation) ? -1 : order.indexOf(copy.state) - (copy.is_provisional ? 2.5 : 0);
   const copies = (state.copies ?? []).filter((copy) => copy.node === node).sort((a, b) => rank(a) - rank(b));
@@ -63,11 +74,14 @@ export function copiesOn(state, node, options, pick) {
 /**
  * Draw the allocations that wait for a node.
  * @param {Api.Picture} state
- * @param {import('./picture.js').Options} options
+ * @param {Options} options
+ * @param {Picker} pick
  */
 export function waitingRow({ waiting }, { focus }, pick) {
+  /** @param {string} allocation */
   const isDim = (allocation) => Boolean(focus && !focus.includes(allocation));
   const shown = waiting.toSorted((a, b) => Number(isDim(a)) - Number(isDim(b))).slice(0, WAITING_MAX);
+  /** @param {string} allocation */
   const waitingChip = (allocation) =>
     h(
       'span.copy.warn',
@@ -94,12 +108,21 @@ export function waitingRow({ waiting }, { focus }, pick) {
  */
 export function tally({ copies }) {
   if (!copies) return h('p.tally', 'The allocations are only counted here, as the replicas believe them to be.');
+  /** @param {(copy: Api.Copy) => boolean} matches */
   const count = (matches) => copies.filter(matches).length;
+
+  /**
+   * @param {number} number
+   * @param {string} classes
+   * @param {string} mark
+   * @param {string} words
+   */
   const entry = (number, classes, mark, words) =>
     number > 0 && h('span', h('span.copy', { class: classes }, h('i', mark)), ` ${number} ${words}`);
   const states = Object.entries(STATES).reverse().map(([name, { mark, tone, words }]) =>
     entry(count((copy) => copy.state === name), `${tone} ${name}`, mark, words)
   );
+  /** @param {Api.Copy['belief']} belief */
   const believed = (belief) => count((copy) => copy.belief === belief);
   const provisional = count((copy) => copy.is_provisional);
   return h(

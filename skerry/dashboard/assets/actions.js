@@ -1,7 +1,21 @@
 // The writes to jobs and nodes. Each is confirmed in a form, which also shows a refusal or an unknown outcome.
 
+import { asFailure, post } from './api.js';
 import { h } from '../../../chaos/report/picture/dom.js';
-import { button, capital, dialog, field, plural, post, toast } from './widgets.js';
+import { button, capital, dialog, field, plural, toast } from './widgets.js';
+
+/** @import { Child } from '../../../chaos/report/picture/dom.js' */
+/** @import { FormValues } from './widgets.js' */
+
+/** @typedef {Partial<Api.JobWriteResponse & Api.NodeWriteResponse>} WriteResponse */
+/**
+ * @typedef {object} WriteForm
+ * @property {string} title
+ * @property {(values: FormValues) => Child} body
+ * @property {string} verb The label of the submit button.
+ * @property {(values: FormValues, requestId: string, mayBeApplied: boolean) => Promise<WriteResponse>} send
+ * @property {(response: WriteResponse, values: FormValues) => string} done Describes the success.
+ */
 
 export const ENDED = ['stopped', 'complete', 'failed'];
 const EXAMPLE = `name = "hello"
@@ -17,13 +31,14 @@ requests = { cpu = "100m", memory = "32Mi" }
 const randomId = () => crypto.getRandomValues(new BigUint64Array(1))[0].toString(16);
 
 /**
- * Open a form for one write. `send(values, requestId, mayBeApplied)` posts it, and `done(response, values)` describes
- * its success.
+ * Open a form for one write.
  * The same values keep their request ID, so sending them again after an unknown outcome cannot apply them twice.
  * Only the latest ID is kept. After 3, 5 and 3 again, the first ID would get its old response and leave 5 replicas.
  * @param {Api.DashboardState} state
+ * @param {WriteForm} form
  */
 export function writeDialog(state, { title, body, verb, send, done }) {
+  /** @type {{ key: string, id: string, mayBeApplied: boolean } | null} */
   let request = null;
   let isUnknown = false;
   const warning = !state.status?.available &&
@@ -38,7 +53,8 @@ export function writeDialog(state, { title, body, verb, send, done }) {
     let response;
     try {
       response = await send(values, request.id, request.mayBeApplied);
-    } catch (error) {
+    } catch (thrown) {
+      const error = asFailure(thrown);
       // The refusal of a retry does not show that the earlier attempt had no effect.
       request.mayBeApplied ||= error.outcome === 'unknown';
       isUnknown ||= request.mayBeApplied;
@@ -78,7 +94,10 @@ export function submitJob(state) {
   });
 }
 
-/** @param {Api.DashboardState} state */
+/**
+ * @param {Api.DashboardState} state
+ * @param {Api.JobSummary} summary
+ */
 export function stopButton(state, { job, state: jobState }) {
   const open = () =>
     writeDialog(state, {
@@ -91,10 +110,15 @@ export function stopButton(state, { job, state: jobState }) {
   return !ENDED.includes(jobState) && button('Stop', open, { kind: 'danger', 'aria-label': `Stop ${job}`, key: job });
 }
 
+/** @param {Api.JobDetail} job */
 export const isStopped = (job) => ['stopping', 'stopped'].includes(job.state);
+/** @param {Api.JobDetail} job */
 const unlessStopped = (job) => isStopped(job) && 'This job is stopped. Submit it again first.';
 
-/** @param {Api.DashboardState} state */
+/**
+ * @param {Api.DashboardState} state
+ * @param {Api.JobDetail} job
+ */
 export function scaleButton(state, job) {
   const bounds = job.autoscaling;
   const help = () =>
@@ -125,6 +149,7 @@ export function scaleButton(state, job) {
   });
 }
 
+/** @param {Api.JobDetail} job */
 function restartEffect(job) {
   if (job.schedule) return 'The next run uses the new revision.';
   if (job.kind === 'batch') return 'The job runs again from the start.';
@@ -133,7 +158,10 @@ function restartEffect(job) {
     : 'Its update strategy is not a rolling update, so all allocations may be down at once.';
 }
 
-/** @param {Api.DashboardState} state */
+/**
+ * @param {Api.DashboardState} state
+ * @param {Api.JobDetail} job
+ */
 export function restartButton(state, job) {
   const open = () =>
     writeDialog(state, {
@@ -147,7 +175,10 @@ export function restartButton(state, job) {
   return button('Restart…', open, { unless: unlessStopped(job) });
 }
 
-/** @param {Api.DashboardState} state */
+/**
+ * @param {Api.DashboardState} state
+ * @param {Api.JobDetail} detail
+ */
 export function promoteButton(state, { job, version }) {
   const open = () =>
     writeDialog(state, {
@@ -181,7 +212,12 @@ const NODE_ACTIONS = {
   },
 };
 
-/** @param {Api.DashboardState} state */
+/**
+ * @param {Api.DashboardState} state
+ * @param {Api.NodeResponse} node
+ * @param {keyof typeof NODE_ACTIONS} action
+ * @param {string | false} [kind]
+ */
 export function nodeButton(state, { id }, action, kind) {
   const { verb, result, effect } = NODE_ACTIONS[action];
   const open = () =>

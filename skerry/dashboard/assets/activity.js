@@ -1,19 +1,32 @@
 // The events and the usage charts of a job or node. `path` is its path in the dashboard's API.
 
-import { api } from './api.js';
+import { api, asFailure } from './api.js';
 import { chart, rounded } from './chart.js';
 import { h } from '../../../chaos/report/picture/dom.js';
 import { amount, card, dateTime, empty, problem, ROWS_MAX, table } from './widgets.js';
 
+/** @import { Failure } from './api.js' */
+/** @import { ChartPoint } from './chart.js' */
+
+/** @typedef {{ events: Api.EventRow[], index: number, hasGap?: boolean, error?: Failure }} Events */
+/** @typedef {Omit<Api.UsageSample, 'measured'>} Sample */
+/** @typedef {{ samples: Sample[], measured: Api.UsageSample['measured'], error?: Failure }} Usage */
+
 const WINDOWS_S = [60, 120, 300, 600];
 const GAP_S = 10;
+/** @type {{ title: string, resource: keyof Api.UsageLimits, scale: number }[]} */
 const CHARTS = [{ title: 'CPU, millicores', resource: 'cpu_millicores', scale: 1 }, {
   title: 'Memory, MiB',
   resource: 'memory_bytes',
   scale: 2 ** -20,
 }];
 
-/** Continue reading events, newest first. An error is kept next to those that were read. */
+/**
+ * Continue reading events, newest first. An error is kept next to those that were read.
+ * @param {string} path
+ * @param {Events} [before]
+ * @returns {Promise<Events>}
+ */
 export async function readEvents(path, before = { events: [], index: 0 }) {
   try {
     const { events, index, has_gap: hasGap } = await api(`${path}/events?since=${before.index}`);
@@ -24,10 +37,11 @@ export async function readEvents(path, before = { events: [], index: 0 }) {
       hasGap: before.hasGap || hasGap,
     };
   } catch (error) {
-    return { ...before, error };
+    return { ...before, error: asFailure(error) };
   }
 }
 
+/** @param {Events} read */
 export function eventsCard({ events, hasGap, error }) {
   return card(
     'Events',
@@ -49,40 +63,54 @@ export function eventsCard({ events, hasGap, error }) {
 /**
  * The API has only the current usage, so the browser keeps the history: that of the latest job or node, across its
  * tabs.
+ * @type {{ path: string, samples: Sample[] }}
  */
 let history = { path: '', samples: [] };
 
+/**
+ * @param {string} path
+ * @returns {Promise<Usage>}
+ */
 export async function readUsage(path) {
   if (history.path !== path) history = { path, samples: [] };
   const own = history;
   try {
     const { measured, ...sample } = await api(`${path}/usage`);
-    own.samples = [...own.samples.filter((each) => each.time_s > sample.time_s - WINDOWS_S.at(-1)), sample];
+    own.samples = [...own.samples.filter((each) => each.time_s > sample.time_s - Math.max(...WINDOWS_S)), sample];
     return { samples: own.samples, measured };
   } catch (error) {
-    return { samples: own.samples, measured: {}, error };
+    return { samples: own.samples, measured: {}, error: asFailure(error) };
   }
 }
 
 /**
  * `limit` is the label of the upper bound, and `running` the number of allocations that should have been measured.
  * @param {Api.DashboardState} state
+ * @param {Usage} usage
+ * @param {{ limit: string, running?: number }} options
  */
 export function usageCard(state, { samples, measured, error }, { limit, running = 0 }) {
   const count = Object.keys(measured).length;
   const now = Math.max(state.time_s, samples.at(-1)?.time_s ?? 0);
   const axis = {
     now,
-    pastS: WINDOWS_S.find((each) => each > now - samples[0]?.time_s) ?? WINDOWS_S.at(-1),
+    pastS: WINDOWS_S.find((each) => each > now - samples[0]?.time_s) ?? Math.max(...WINDOWS_S),
     gapS: GAP_S,
   };
+  /** @param {typeof CHARTS[number]} chart */
   function draw({ title, resource, scale }) {
+    /**
+     * @param {string} label
+     * @param {string} colour
+     * @param {'usage' | 'requests' | 'limits'} kind
+     */
     function line(label, colour, kind) {
-      const points = samples.map((each) => [
-        each.time_s,
-        each[kind][resource] === null ? null : scale * each[kind][resource],
-      ]);
-      const latest = error ? null : points.at(-1)[1];
+      /** @type {ChartPoint[]} */
+      const points = samples.map((each) => {
+        const value = each[kind][resource];
+        return [each.time_s, value === null ? null : scale * value];
+      });
+      const latest = error ? null : points.at(-1)?.[1] ?? null;
       return {
         label,
         colour,

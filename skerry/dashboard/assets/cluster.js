@@ -1,11 +1,12 @@
 // The main page: topology, faults, load, each replica's own view and the hash ring.
 
-import { api } from './api.js';
+import { api, post } from './api.js';
 import { loadChart } from './chart.js';
 import { h } from '../../../chaos/report/picture/dom.js';
 import { effectOn, halted } from '../../../chaos/report/picture/effects.js';
 import { picture, replicaState, reportedState } from '../../../chaos/report/picture/picture.js';
 import { effectTag } from '../../../chaos/report/picture/shapes.js';
+import { present } from '../../../chaos/report/picture/present.js';
 import { injected, observed } from './effects.js';
 import { delayInput, faultButton, faultList, inject, linkInspector, number, Selection } from './faults.js';
 import { hashRing, nodeState } from './topology.js';
@@ -24,30 +25,38 @@ import {
   nodeCount,
   nodeLink,
   plural,
-  post,
   seconds,
   table,
   tone,
 } from './widgets.js';
 
+/** @import { Select } from '../../../chaos/report/picture/shapes.js' */
+/** @import { LoadSeries } from './chart.js' */
+/** @import { Page } from './main.js' */
+/** @import { FormValues } from './widgets.js' */
+
 const FAILING_JOBS_MAX = 5;
 const SIDES = ['A', 'B', 'C'];
-/** @type {import('./chart.js').LoadSeries[]} */
+/** @type {LoadSeries[]} */
 const THROUGHPUT_SERIES = [
   { key: 'ok', label: 'acknowledged', colour: 'good' },
   { key: 'failed', label: 'failed or unknown', colour: 'bad' },
 ];
-/** @type {import('./chart.js').LoadSeries[]} */
+/** @type {LoadSeries[]} */
 const LATENCY_SERIES = [
   { key: 'p50_ms', label: 'median', colour: 'series-0' },
   { key: 'p99_ms', label: '99th percentile', colour: 'series-1' },
 ];
 const selection = new Selection();
 
-/** @param {Api.DashboardState} state */
+/**
+ * @param {Api.DashboardState} state
+ * @param {string} id
+ */
 const selector = (state, id) => `${state.replicas.some((replica) => replica.id === id) ? 'replica' : 'agent'}:${id}`;
 
-const asOf = (replica) => (replica.role ? `${seconds(replica.age_s)} ago` : 'never');
+/** @param {Api.ReplicaView} replica */
+const asOf = (replica) => (replica.role ? `${seconds(replica.age_s ?? 0)} ago` : 'never');
 
 /** @param {Api.DashboardState} state */
 function splitDialog(state) {
@@ -85,6 +94,7 @@ function splitDialog(state) {
  */
 async function faultDialog(state) {
   const { faults, parameters, selector_parameters: selectorParameters } = await api('faults');
+  /** @param {FormValues} values */
   const chosen = (values) => faults.find(({ name }) => name === values.fault) ?? faults[0];
   const selectors = [
     'leader',
@@ -103,6 +113,11 @@ async function faultDialog(state) {
     'job:*/any',
     ...[...state.replicas, ...state.nodes.slice(0, 32)].map(({ id }) => selector(state, id)),
   ];
+
+  /**
+   * @param {Api.FaultForm} fault
+   * @param {string} name
+   */
   function input(fault, name) {
     const control = h('input', {
       name,
@@ -114,6 +129,7 @@ async function faultDialog(state) {
     });
     return field(name, control, parameters[name] + (name === 'groups' ? ' Separate them with commas.' : ''));
   }
+  /** @param {FormValues} values */
   const body = (values) => [
     field(
       'Fault',
@@ -151,18 +167,20 @@ async function faultDialog(state) {
 /** @param {Api.DashboardState} state */
 function inspector(state) {
   const selected = selection.target;
-  if (selected?.from) return linkInspector(state, state, selected, (id) => selector(state, id));
+  const { from, to } = selected ?? {};
+  if (from && to) return linkInspector(state, state, { from, to }, (id) => selector(state, id));
   const replica = state.replicas.find(({ id }) => id === selected?.id);
   const node = state.nodes.find(({ id }) => id === selected?.id);
-  if (!replica && !node) {
+  const member = replica ?? node;
+  if (!member) {
     return card(
       'Selection',
       null,
       empty('Select a replica, node or link in the topology to cut, delay, pause or kill it.'),
     );
   }
-  const target = selector(state, selected.id);
-  const { process } = replica ?? node;
+  const target = selector(state, member.id);
+  const { process } = member;
   const report = replica?.report;
   const unless = state.locked ||
     (!process
@@ -171,10 +189,10 @@ function inspector(state) {
       ? 'Its supervisor does not respond.'
       : ['stopped', 'exited'].includes(process) && 'This process is not running.');
   return card(
-    `${replica ? 'Replica' : 'Node'} ${selected.id}`,
+    `${replica ? 'Replica' : 'Node'} ${member.id}`,
     [
-      badge(replica ? replicaState(replica) : nodeState(node)),
-      !halted(process) && effectTag(effectOn(state, replica ?? node)),
+      badge(replica ? replicaState(replica) : nodeState(present(node))),
+      !halted(process) && effectTag(effectOn(state, member)),
     ],
     facts(
       replica
@@ -185,7 +203,7 @@ function inspector(state) {
           Applied: report?.applied_index,
           ...(!replica.responding && { 'As of': asOf(replica) }),
         }
-        : { Details: nodeLink(node.id), Allocations: node.allocations, 'Session with': node.session },
+        : { Details: nodeLink(member.id), Allocations: node?.allocations, 'Session with': node?.session },
     ),
     h(
       'div.actions',
@@ -271,6 +289,11 @@ function views(state) {
 function routes(state) {
   const names = [...new Set(state.replicas.map((replica) => replica.report?.topology).filter(Boolean))];
   if (names.every((name) => name === 'star')) return null;
+
+  /**
+   * @param {Api.ReplicaView} replica
+   * @param {string} to
+   */
   const cell = (replica, to) => {
     const route = replica.report?.routes.find((each) => each.to === to);
     if (!route || !replica.responding) return null;
@@ -302,8 +325,8 @@ function comparison(state) {
   const troubled = state.nodes.map((node) => [node.id, reportedState(node)]).filter(([, word]) => word !== 'ready').map(
     (each) => each.join(' '),
   );
-  const unreachable = state.status?.replicas.filter(({ role }) => role === 'unreachable');
-  const isCurrent = state.status && state.stale_s === null;
+  const current = state.stale_s === null ? state.status : null;
+  const unreachable = current?.replicas.filter(({ role }) => role === 'unreachable') ?? [];
   return h(
     'dl.comparison',
     h(
@@ -315,12 +338,12 @@ function comparison(state) {
     seen.length > 0 && h('div.warn', h('dt', 'Observed, not injected'), h('dd', seen.join('; '))),
     h(
       'div',
-      { class: isCurrent ? tone(state.status.health) : 'plain' },
+      { class: current ? tone(current.health) : 'plain' },
       h('dt', 'The cluster reports'),
       h(
         'dd',
-        isCurrent
-          ? [state.status.health, ...unreachable.map(({ id }) => `${id} unreachable`), ...troubled].join('; ')
+        current
+          ? [current.health, ...unreachable.map(({ id }) => `${id} unreachable`), ...troubled].join('; ')
           : 'nothing: no replica responds',
       ),
     ),
@@ -339,6 +362,7 @@ function failingJobs(jobs, nowMs) {
   const stalled = jobs.stalled.slice(0, FAILING_JOBS_MAX).map(({ job, replicas, rollout }) =>
     h('div', 'The rollout of ', jobLink(job), ` has stalled: ${rollout.ready} of ${replicas} ready.`)
   );
+  /** @param {number} count */
   const more = (count) => count > 0 && h('div', `And ${plural(count, 'more job')}.`);
   const unchecked = jobs.rollouts_unchecked;
   return [
@@ -350,6 +374,7 @@ function failingJobs(jobs, nowMs) {
 
 /** @param {Api.DashboardState} state */
 function clusterPicture(state) {
+  /** @type {Select} */
   function select(target, byKeyboard) {
     if (target.allocation) location.hash = `#/jobs/${target.allocation.replace(/\.\d+$/, '')}`;
     else selection.toggle(target, byKeyboard);
@@ -359,7 +384,7 @@ function clusterPicture(state) {
   return picture(state, { selected: selection.target, select, legend });
 }
 
-/** @type {import('./main.js').Page} */
+/** @type {Page<Api.RingView>} */
 export const clusterPage = {
   /** The ring is large, so it is loaded only when its owners change. */
   load(_, before, state) {

@@ -1,6 +1,6 @@
 // The pages for running and searching scenarios, and for browsing the results.
 
-import { api } from './api.js';
+import { api, post } from './api.js';
 import { h } from '../../../chaos/report/picture/dom.js';
 import {
   badge,
@@ -12,17 +12,28 @@ import {
   heading,
   nodeCount,
   plural,
-  post,
   redraw,
   seconds,
   table,
 } from './widgets.js';
 
+/** @import { Page } from './main.js' */
+/** @import { Edit } from './widgets.js' */
+
+/** @type {Record<string, string>} */
 const BACKENDS = { proxy: 'This cluster', sim: 'The simulator' };
 
+/** @param {Api.ResultSummary} run */
 const when = (run) => new Date(run.time_s * 1000).toLocaleString('en-GB', { dateStyle: 'medium', timeStyle: 'medium' });
+/** @param {number | null | undefined} value */
 const milliseconds = (value) => (value == null ? null : `${value} ms`);
+/** @param {string} text */
 const prose = (text) => text.split('`').map((part, n) => (n % 2 ? h('code', part) : part));
+
+/**
+ * @param {Api.ResultSummary} run
+ * @param {string} label
+ */
 const reportLink = (run, label) =>
   run.report_url && h('a.button', { href: run.report_url, target: '_blank', rel: 'noopener' }, label);
 
@@ -50,6 +61,8 @@ const searchFields = () => [
 /**
  * Return why each of `BACKENDS` cannot run a scenario, or '' if it can.
  * @param {Api.DashboardState} state
+ * @param {Api.ScenarioSummary} scenario
+ * @returns {Record<string, string>}
  */
 function obstacles(state, scenario) {
   const { replicas, agents } = scenario.cluster;
@@ -62,6 +75,8 @@ function obstacles(state, scenario) {
 /**
  * Ask how to run a scenario or, with `search`, how to search it.
  * @param {Api.DashboardState} state
+ * @param {Api.ScenarioSummary} scenario
+ * @param {boolean} [search]
  */
 function runDialog(state, scenario, search = false) {
   const verb = search ? 'Search' : 'Run';
@@ -101,6 +116,7 @@ function runDialog(state, scenario, search = false) {
   });
 }
 
+/** @param {Api.RunProgress} run */
 const log = (run) =>
   h(
     'div.log',
@@ -109,6 +125,7 @@ const log = (run) =>
   );
 const cancelButton = () => button('Cancel', () => post('runs/cancel'), { kind: 'danger' });
 
+/** @param {Api.RunProgress} run */
 function searchProgress(run) {
   const link = run.outcome !== 'error' || run.running
     ? h('a.button.primary', { href: `#/searches/${run.search}` }, 'Open the search')
@@ -119,6 +136,7 @@ function searchProgress(run) {
   ], log(run));
 }
 
+/** @param {Api.RunProgress} run */
 function progress(run) {
   if (run.search) return searchProgress(run);
   const known = run.backend === 'proxy' && run.elapsed_s < run.duration_s;
@@ -149,8 +167,9 @@ function progress(run) {
 const filter = { text: '', backend: '' };
 
 function filterControls() {
+  /** @param {Edit} event */
   const oninput = ({ target }) => {
-    filter[target.name] = target.value;
+    Object.assign(filter, { [target.name]: target.value });
     redraw();
   };
   return [
@@ -173,14 +192,21 @@ function filterControls() {
   ];
 }
 
-/** @param {Api.DashboardState} state */
+/**
+ * @param {Api.DashboardState} state
+ * @param {Api.ScenarioSummary} scenario
+ */
 function matchesFilter(state, scenario) {
   const text = [scenario.name, scenario.lesson, ...scenario.faults].join(' ').toLowerCase();
   return !obstacles(state, scenario)[filter.backend] &&
     filter.text.toLowerCase().split(/\s+/).every((word) => text.includes(word));
 }
 
-/** @param {Api.DashboardState} state */
+/**
+ * @param {Api.DashboardState} state
+ * @param {Api.ScenarioSummary} scenario
+ * @param {string} directory
+ */
 function scenarioRow(state, scenario, directory) {
   const why = obstacles(state, scenario);
   const places = Object.keys(BACKENDS).filter((backend) => !why[backend]);
@@ -210,7 +236,7 @@ function scenarioRow(state, scenario, directory) {
   ];
 }
 
-/** @type {import('./main.js').Page} */
+/** @type {Page<Api.ScenarioList>} */
 export const scenariosPage = {
   load: (_, before) => before ?? api('scenarios'),
   view(state, { scenarios, errors, directory }) {
@@ -232,7 +258,7 @@ export const scenariosPage = {
   },
 };
 
-/** @type {import('./main.js').Page} */
+/** @type {Page<Api.RunList>} */
 export const runsPage = {
   load: () => api('runs'),
   size: ({ runs }) => 10 * runs.length,
@@ -259,7 +285,7 @@ export const runsPage = {
   ],
 };
 
-/** @type {import('./main.js').Page} */
+/** @type {Page<Api.RunSummary>} */
 export const runPage = {
   load: (id, before) => before ?? api(`runs/${id}`),
   view: (_, run) => [
@@ -275,10 +301,11 @@ export const runPage = {
   ],
 };
 
+/** @param {Api.SearchSummary} search */
 const searchBadges = (search) =>
   search.running ? badge(search.phase) : [badge(search.outcome), ' ', search.phase !== 'done' && badge('unfinished')];
 
-/** @type {import('./main.js').Page} */
+/** @type {Page<Api.SearchList>} */
 export const searchesPage = {
   load: () => api('searches'),
   size: ({ searches }) => 10 * searches.length,
@@ -303,7 +330,7 @@ export const searchesPage = {
   ],
 };
 
-/** @type {import('./main.js').Page} */
+/** @type {Page<Api.SearchSummary>} */
 export const searchPage = {
   load: (id) => api(`searches/${id}`),
   view: (_, search) => [

@@ -1,10 +1,11 @@
 // The controls that inject and heal faults, and the drawing of a job or application in which its allocations are
 // selected.
 
-import { api } from './api.js';
+import { api, post } from './api.js';
 import { h } from '../../../chaos/report/picture/dom.js';
 import { describeLink, impairment } from '../../../chaos/report/picture/effects.js';
 import { shortName } from '../../../chaos/report/picture/shapes.js';
+import { present } from '../../../chaos/report/picture/present.js';
 import { injected } from './effects.js';
 import { describeRoute, workloadTopology } from './topology.js';
 import {
@@ -21,16 +22,28 @@ import {
   isExperiment,
   jobLink,
   nodeLink,
-  post,
   redraw,
   seconds,
   toast,
 } from './widgets.js';
 
+/** @import { Child } from '../../../chaos/report/picture/dom.js' */
+/** @import { Network } from '../../../chaos/report/picture/effects.js' */
+/** @import { Select, Target } from '../../../chaos/report/picture/shapes.js' */
+/** @import { ButtonOptions } from './widgets.js' */
+
+/** @param {string} id */
 const valueOf = (id) => /** @type {HTMLInputElement | HTMLSelectElement} */ (document.getElementById(id)).value;
+/** @param {string} id */
 export const number = (id) => Number(valueOf(id));
+/** @param {Partial<Api.Step>} step */
 export const inject = async (step) => toast(`Injected: ${(await post('faults', step)).description}.`, 'warn');
-/** @param {Api.DashboardState} state */
+/**
+ * @param {Api.DashboardState} state
+ * @param {string} label
+ * @param {() => Partial<Api.Step>} step
+ * @param {ButtonOptions} [props]
+ */
 export const faultButton = (state, label, step, props) =>
   button(label, () => inject(step()), { unless: state.locked, ...props });
 export const delayInput = () =>
@@ -40,15 +53,17 @@ export const delayInput = () =>
     ' ms',
   );
 
-/** What the user has selected in a drawing: {id}, {from, to} or null. */
+/** What the user has selected in a drawing. */
 export class Selection {
+  /** @type {Target | null} */
   target = null;
 
+  /** @type {Select} */
   toggle = (target, byKeyboard) => {
     this.target = JSON.stringify(target) === JSON.stringify(this.target) ? null : target;
     redraw();
     // On a phone, the controls are below the drawing.
-    if (byKeyboard) document.querySelector('.stack .actions')?.querySelector('button').focus();
+    if (byKeyboard) document.querySelector('.stack .actions')?.querySelector('button')?.focus();
     else document.querySelector('.stack .actions:last-child')?.scrollIntoView({ block: 'nearest' });
   };
 }
@@ -57,6 +72,10 @@ export class Selection {
  * The controls of one link. `network.links` has the impaired links, and `selector` names an end in a fault. `heal` is
  * an optional button.
  * @param {Api.DashboardState} state
+ * @param {Network} network
+ * @param {{ from: string, to: string }} link
+ * @param {(id: string) => string} selector
+ * @param {Child} [heal]
  */
 export function linkInspector(state, network, { from, to }, selector, heal) {
   const [a, b] = [selector(from), selector(to)];
@@ -123,11 +142,13 @@ async function openTrace() {
 /**
  * The faults injected here. `network` is that of a job, whose faults may also come from elsewhere.
  * @param {Api.DashboardState} state
+ * @param {Api.NetworkView} [network]
  */
 export function faultList(state, network) {
   const active = state.faults.filter((fault) => fault.end_s === null);
   const broken = network?.is_faulty || injected(state).length > 0;
   const none = !state.faults.length && 'Inject a fault first.';
+  /** @param {Api.Injected} fault */
   const row = (fault) =>
     h(
       'li',
@@ -177,14 +198,16 @@ export function faultList(state, network) {
 
 const jobSelection = new Selection();
 
+/** @param {string} id */
 function allocationSelector(id) {
-  const [, namespace, job, index] = id.match(/^(.*)\/(.*)\.(\d+)$/);
+  const [, namespace, job, index] = present(id.match(/^(.*)\/(.*)\.(\d+)$/));
   return `job:${namespace}:${job}/${index}`;
 }
 
 /**
  * A button that heals the dashboard's own faults on these links or allocations. Each fault ends as a whole.
  * @param {Api.DashboardState} state
+ * @param {({ faults: string[] } | undefined)[]} affected
  */
 function healButton(state, affected) {
   const ids = affected.flatMap((each) => each?.faults ?? []).map((id) => id.split(/[.-]/, 2).join('-'));
@@ -203,13 +226,18 @@ function healButton(state, affected) {
   });
 }
 
-/** @param {Api.DashboardState} state */
+/**
+ * @param {Api.DashboardState} state
+ * @param {Api.NetworkView} network
+ */
 function allocationInspector(state, network) {
   const selected = jobSelection.target;
+  /** @param {string | undefined} id */
   const find = (id) => network.allocations.find((each) => each.id === id);
-  if (find(selected?.from) && find(selected.to)) {
-    const links = [impairment(network, selected.from, selected.to), impairment(network, selected.to, selected.from)];
-    return linkInspector(state, network, selected, allocationSelector, healButton(state, links));
+  const [from, to] = [find(selected?.from)?.id, find(selected?.to)?.id];
+  if (from && to) {
+    const links = [impairment(network, from, to), impairment(network, to, from)];
+    return linkInspector(state, network, { from, to }, allocationSelector, healButton(state, links));
   }
   const allocation = find(selected?.id);
   if (!allocation) {
@@ -244,6 +272,8 @@ function allocationInspector(state, network) {
 /**
  * The allocations of a job, or of a whole `application`, as their agents see them, with the controls for faults.
  * @param {Api.DashboardState} state
+ * @param {Api.NetworkView} network
+ * @param {string | undefined} application
  */
 export function workloadFaults(state, network, application) {
   if (network.unavailable) {

@@ -2,8 +2,9 @@
 
 import { ENDED, promoteButton, restartButton, scaleButton, stopButton } from './actions.js';
 import { eventsCard, readEvents, readUsage, usageCard } from './activity.js';
-import { api } from './api.js';
+import { api, asFailure } from './api.js';
 import { h } from '../../../chaos/report/picture/dom.js';
+import { present } from '../../../chaos/report/picture/present.js';
 import { workloadFaults } from './faults.js';
 import { logsTab } from './logs.js';
 import { autoscalingCards } from './traffic.js';
@@ -30,15 +31,34 @@ import {
 } from './widgets.js';
 import { crumb, deadlineBadge, driver, exitText, isLate, marked, readyMeter } from './workloads.js';
 
+/** @import { Child } from '../../../chaos/report/picture/dom.js' */
+/** @import { Events, Usage } from './activity.js' */
+/** @import { Page } from './main.js' */
+
+/**
+ * A tab of a job's page. It is like a `Page`, but is also given the job.
+ * @template Data
+ * @typedef {{
+ *   load(job: Api.JobWithSides, before: Data | undefined): Promise<Data>,
+ *   size?(data: Data): number,
+ *   view(state: Api.DashboardState, job: Api.JobWithSides, data: Data): Child,
+ * }} Tab
+ */
+
 const REASONS_MAX = 10; // RECORDED_PER_JOB in scheduler/model/choices.py
+/** @type {Record<string, string>} */
 const PHASES = {
   rolling: 'Allocations are being replaced.',
   canary: 'The canaries are ready. Promote them to continue, or roll back.',
   stalled: 'No new allocation became ready before the deadline. Nothing more is replaced until one does.',
 };
 
-/** Why each allocation is on its node, with the scores at that time. The nodes' scores now may differ. */
+/**
+ * Why each allocation is on its node, with the scores at that time. The nodes' scores now may differ.
+ * @param {Api.Explanation} explained
+ */
 function decisions({ placements = [], counts }) {
+  /** @param {Api.ComparedNode} row */
   const compared = (row) =>
     h(
       'div.soft',
@@ -59,9 +79,27 @@ function decisions({ placements = [], counts }) {
   ];
 }
 
+/** @param {Api.Explanation} explained */
 function placement(explained) {
-  const format = { cpu, memory, 'ephemeral-storage': memory };
+  /** @type {Record<string, (amount: number) => string>} */
+  const formats = { cpu, memory, 'ephemeral-storage': memory };
+
+  /**
+   * @param {string | null} filter
+   * @param {Api.NodeVerdict['need']} value
+   */
+  const format = (filter, value) => (filter && typeof value === 'number' && formats[filter]?.(value)) || String(value);
+
+  /**
+   * @param {number} value
+   * @param {Api.NodeScore} row
+   */
   const percent = (value, row) => `${Math.round((100 * value) / row.of)}%`;
+
+  /**
+   * @param {string} name
+   * @param {Api.NodeScore} row
+   */
   const part = (name, row) =>
     [name, name in row.parts && percent(row.parts[name], row), row.values?.[name] && `(${row.values[name]})`].filter(
       Boolean,
@@ -77,9 +115,7 @@ function placement(explained) {
       nodeLink(row.node),
       h('span.badge.bad', row.filter),
       null,
-      row.need === null
-        ? null
-        : `needs ${(format[row.filter] ?? String)(row.need)}, has ${(format[row.filter] ?? String)(row.have)}`,
+      row.need === null ? null : `needs ${format(row.filter, row.need)}, has ${format(row.filter, row.have)}`,
     ]),
   ];
   return card(
@@ -100,8 +136,10 @@ function placement(explained) {
   );
 }
 
+/** @param {Omit<Api.MigrationList, 'index'>} list */
 function migrationsCard({ migrations, progress }) {
   if (!migrations.length) return null;
+  /** @param {Api.MigrationSummary} each */
   const outcome = (each) =>
     each.error ||
     (each.live && each.phase === 'succeeded' ? `Kept its memory; paused for ${each.downtime_ms} ms` : each.note);
@@ -124,18 +162,22 @@ function migrationsCard({ migrations, progress }) {
   );
 }
 
+/** @param {Api.Allocation} allocation */
 const onlyContainer = ({ containers = [] }) => (containers.length === 1 ? containers[0] : null);
 
+/** @param {Api.Allocation} allocation */
 function shownState(allocation) {
   if (allocation.state !== 'running' || allocation.ready) return allocation.state;
   return onlyContainer(allocation)?.state === 'waiting' ? 'restarting' : 'unready';
 }
 
+/** @param {Api.Allocation} allocation */
 function exitOrProbe(allocation) {
   const probeFailure = shownState(allocation) === 'unready' && allocation.probe_failure;
   return probeFailure || exitText(allocation.exit ?? onlyContainer(allocation)?.last_exit) || allocation.probe_failure;
 }
 
+/** @param {Api.Allocation} allocation */
 function containerLines({ containers = [] }) {
   if (containers.length === 1) return null;
   return containers.map((each) =>
@@ -149,6 +191,10 @@ function containerLines({ containers = [] }) {
   );
 }
 
+/**
+ * @param {Api.JobDetail} job
+ * @param {Usage['measured']} [measured]
+ */
 function allocations(job, measured = {}) {
   return table(
     [
@@ -168,7 +214,7 @@ function allocations(job, measured = {}) {
       each.id,
       h(
         'span',
-        marked(shownState(each), each.epoch >= job.provisional_epoch),
+        marked(shownState(each), each.epoch >= (job.provisional_epoch ?? Infinity)),
         job.progress?.[each.id] && h('span.soft', ` ${job.progress[each.id]}`),
         containerLines(each),
       ),
@@ -186,10 +232,13 @@ function allocations(job, measured = {}) {
   );
 }
 
-/** @param {Api.DashboardState} state */
+/**
+ * @param {Api.DashboardState} state
+ * @param {Api.JobDetail} job
+ */
 function rolloutCard(state, job) {
-  const { phase, revision, updated, ready, reason } = job.rollout ?? {};
-  if (!PHASES[phase]) return null;
+  if (!job.rollout || !PHASES[job.rollout.phase]) return null;
+  const { phase, revision, updated, ready, reason } = job.rollout;
   return card(
     `Rollout of revision ${revision}`,
     [badge(phase), phase === 'canary' && promoteButton(state, job)],
@@ -206,14 +255,15 @@ function rolloutCard(state, job) {
   );
 }
 
+/** @param {Api.JobDetail} job */
 function summaryCard(job) {
   const unfiltered = new Set(
     job.allocations.filter((allocation) => allocation.on_all_addresses)
-      .flatMap(({ node, ports }) => ports.map((port) => `*:${port.hostPort}/${port.protocol} on ${node}`)),
+      .flatMap(({ node, ports = [] }) => ports.map((port) => `*:${port.hostPort}/${port.protocol} on ${node}`)),
   );
   return card(
     'Job',
-    [marked(job.state, job.provisional), job.deadline && deadlineBadge(job)],
+    [marked(job.state, job.provisional), job.deadline && deadlineBadge(job.deadline)],
     facts({
       ...(job.application && { Application: applicationLink(job.application) }),
       Kind: job.kind,
@@ -240,23 +290,35 @@ function summaryCard(job) {
   );
 }
 
+/**
+ * @param {string} why
+ * @returns {Api.NetworkView}
+ */
+const unavailableNetwork = (why) => ({ allocations: [], total: 0, links: [], is_faulty: false, unavailable: why });
+
+/** @param {Api.JobDetail} detail */
 async function readNetwork({ job, application }) {
   return application ? (await api(`applications/${application}?job=${job}`)).network : api(`jobs/${job}/network`);
 }
 
+/** @param {Api.JobDetail} job */
+async function readOverview(job) {
+  const id = job.job;
+  const [network, explained, moves, usage, { merges }, scaling] = await Promise.all([
+    readNetwork(job).catch((error) => unavailableNetwork(asFailure(error).message)),
+    api(`jobs/${id}/explain`),
+    api(`jobs/${id}/migrations`).catch(() => ({ migrations: [], progress: '' })),
+    readUsage(`jobs/${id}`),
+    job.consistency === 'available' ? api(`jobs/${id}/history`) : { merges: [] },
+    job.autoscaling && api(`jobs/${id}/autoscaling`).catch(asFailure),
+  ]);
+  return { network, explained, moves, usage, merges, scaling };
+}
+
+/** @type {Tab<Awaited<ReturnType<typeof readOverview>>>} */
 const overviewTab = {
-  async load(job) {
-    const path = `jobs/${job.job}`;
-    const [network, explained, moves, usage, { merges }, scaling] = await Promise.all([
-      readNetwork(job).catch((error) => ({ unavailable: error.message })),
-      api(`${path}/explain`),
-      api(`${path}/migrations`).catch(() => ({ migrations: [] })),
-      readUsage(path),
-      job.consistency === 'available' ? api(`${path}/history`) : { merges: [] },
-      job.autoscaling && api(`${path}/autoscaling`).catch((error) => error),
-    ]);
-    return { network, explained, moves, usage, merges, scaling };
-  },
+  load: readOverview,
+  size: ({ explained }) => explained.nodes.length,
   view: (state, job, { network, explained, moves, usage, merges, scaling }) => [
     summaryCard(job),
     card(
@@ -305,11 +367,13 @@ const overviewTab = {
   ],
 };
 
+/** @param {string} line */
 function yamlLine(line) {
-  const [, indent, key, rest] = line.match(/^([ -]*)([\w./-]+:(?= |$))?([^]*)$/);
+  const [, indent, key, rest] = present(line.match(/^([ -]*)([\w./-]+:(?= |$))?([^]*)$/));
   return [indent, key && h('b', key), rest, '\n'];
 }
 
+/** @type {Tab<Api.JobFile>} */
 const specificationTab = {
   load: ({ job }) => api(`jobs/${job}/specification`),
   view: (state, _job, { text, version }) =>
@@ -326,12 +390,13 @@ const specificationTab = {
     ),
 };
 
+/** @type {Tab<Events>} */
 const eventsTab = {
   load: ({ job }, before) => readEvents(`jobs/${job}`, before),
   view: (_state, _job, events) => eventsCard(events),
 };
 
-/** @type {Record<string, { load(job: any, before: any): Promise<any>, view(state: any, job: any, data: any): any }>} */
+/** @type {Record<string, Tab<unknown>>} */
 const TABS = {
   overview: overviewTab,
   specification: specificationTab,
@@ -340,6 +405,10 @@ const TABS = {
   logs: logsTab,
 };
 
+/**
+ * @param {Api.JobDetail} job
+ * @param {string} open
+ */
 function tabs(job, open) {
   return h(
     'div.tabs',
@@ -353,7 +422,7 @@ function tabs(job, open) {
   );
 }
 
-/** @type {import('./main.js').Page} */
+/** @type {Page<{ job: Api.JobWithSides, tab: string, content: unknown }>} */
 export const jobPage = {
   /** `id` is namespace/name, and may be followed by the name of a tab. */
   async load(id, before) {
@@ -362,7 +431,7 @@ export const jobPage = {
     const job = await api(`jobs/${namespace}/${name}?limit=${ROWS_MAX}`);
     return { job, tab, content: await TABS[tab].load(job, before?.content) };
   },
-  size: ({ job, content }) => job.allocations.length + (content.explained?.nodes?.length ?? 0),
+  size: ({ job, tab, content }) => job.allocations.length + (TABS[tab].size?.(content) ?? 0),
   view: (state, { job, tab, content }) => [
     heading(
       crumb('#/jobs', 'Jobs', job.job),
@@ -378,7 +447,7 @@ export const jobPage = {
       'p.notice.warn',
       `A provisional ${job.lost_edit.subject} on ${job.lost_edit.replica} was not applied: ${job.lost_edit.reason}.`,
     ),
-    isLate(job) && h('p.notice.warn', `Deadline ${job.deadline.summary}.`),
+    job.deadline && isLate(job) && h('p.notice.warn', `Deadline ${job.deadline.summary}.`),
     tabs(job, tab),
     rolloutCard(state, job),
     TABS[tab].view(state, job, content),

@@ -1,8 +1,26 @@
 // A job's logs. The browser keeps the latest lines of one container, and searches those.
 
-import { api } from './api.js';
+import { api, asFailure } from './api.js';
 import { h } from '../../../chaos/report/picture/dom.js';
 import { amount, card, clock, empty, plural, problem, redraw } from './widgets.js';
+
+/** @import { Failure } from './api.js' */
+/** @import { Tab } from './job.js' */
+/** @import { Edit } from './widgets.js' */
+
+/** @typedef {{ container: string, index: string, previous: boolean }} Source An empty `index` means all allocations. */
+/**
+ * What has been read from one source. Choosing another source starts a new buffer.
+ * @typedef {object} LogBuffer
+ * @property {Source} source
+ * @property {Api.Line[]} lines
+ * @property {string} cursor
+ * @property {[allocation: string, code: string][]} errors
+ * @property {Failure | null} error
+ * @property {boolean} isCurrent
+ * @property {boolean} isTrimmed
+ */
+/** @typedef {{ search: string, stream: string, buffer: LogBuffer }} Logs */
 
 // A line has up to 16 KiB, so a limit on lines alone would let a workload freeze the tab.
 const KEPT = { lines: 10_000, characters: 4_000_000 };
@@ -13,7 +31,10 @@ const ANSI_SEQUENCE = /\x1b\[[0-?]*[ -/]*[@-~]/g; // ECMA-48, section 5.4
 const PAGES_MAX = 10;
 const MERGED_MAX = 64; // the API's limit on the allocations in one read
 
-/** What has been read from one source: {container, index, previous}. Choosing another source starts a new buffer. */
+/**
+ * @param {Source} source
+ * @returns {LogBuffer}
+ */
 const newBuffer = (source) => ({
   source,
   lines: [],
@@ -24,17 +45,25 @@ const newBuffer = (source) => ({
   isTrimmed: false,
 });
 
-const indexOf = (allocation) => allocation.id.split('.').pop();
+/** @param {Api.Allocation} allocation */
+const indexOf = (allocation) => allocation.id.slice(allocation.id.lastIndexOf('.') + 1);
+/** @param {Api.JobDetail} job */
 const containersOf = (job) => [
   job.containerName ?? 'main',
   ...[...job.containers ?? [], ...job.initContainers ?? []].map(({ name }) => name),
 ];
+/** @param {Api.JobDetail} job */
 const placed = (job) => job.allocations.filter(({ node }) => node);
+/** @param {Api.Allocation} allocation */
 const hasPreviousRun = ({ waiting, previous, containers = [] }) =>
   waiting || previous?.length ||
   containers.some((container) => container.restarts > 0 || (container.state === 'waiting' && container.last_exit));
 
-/** The last lines that fit within `limits`. */
+/**
+ * The last lines that fit within `limits`.
+ * @param {Api.Line[]} lines
+ * @param {typeof KEPT} limits
+ */
 function tail(lines, limits) {
   const last = lines.slice(-limits.lines);
   let characters = 0;
@@ -45,7 +74,11 @@ function tail(lines, limits) {
   return last;
 }
 
-/** Continue reading. An error is kept next to the lines, because a node that is cut off must not hide them. */
+/**
+ * Continue reading. An error is kept next to the lines, because a node that is cut off must not hide them.
+ * @param {string} job
+ * @param {LogBuffer} buffer
+ */
 async function read(job, buffer) {
   const { container, index, previous } = buffer.source;
   try {
@@ -53,7 +86,7 @@ async function read(job, buffer) {
       const page = await api(
         `jobs/${job}/logs${index && `/${index}`}?${new URLSearchParams({
           container,
-          previous: previous || '',
+          previous: previous ? 'true' : '',
           cursor: buffer.cursor,
         })}`,
       );
@@ -71,19 +104,30 @@ async function read(job, buffer) {
       if (buffer.isCurrent) break;
     }
   } catch (error) {
-    buffer.error = error;
+    buffer.error = asFailure(error);
   }
 }
 
-/** When a line was written. A line with `earliest` has only an upper bound. */
+/**
+ * When a line was written. A line with `earliest` has only an upper bound.
+ * @param {Api.Line} line
+ */
 const logTime = (line) =>
   `${'earliest' in line ? 'before ' : ''}${clock(line.t)}.${String(Math.floor(line.t * 1000) % 1000).padStart(3, '0')}`;
 
+/**
+ * @param {string} text
+ * @param {RegExp} pattern
+ */
 function highlighted(text, pattern) {
   const parts = text.split(pattern, 2 * MARKS_PER_LINE_MAX);
   return [parts.map((part, n) => (n % 2 ? h('mark', part) : part)), text.slice(parts.join('').length)];
 }
 
+/**
+ * @param {Api.Line} line
+ * @param {RegExp | null} pattern
+ */
 function logLine(line, pattern) {
   const parts = pattern ? highlighted(line.text, pattern) : line.text;
   return h(
@@ -95,31 +139,49 @@ function logLine(line, pattern) {
   );
 }
 
+/**
+ * @param {Api.JobDetail} job
+ * @param {Logs} logs
+ */
 function controls(job, logs) {
   const { source } = logs.buffer;
+  /** @param {Partial<Source>} change */
   function choose(change) {
     logs.buffer = newBuffer({ ...source, ...change });
     redraw();
     dispatchEvent(new Event('refresh'));
   }
-  function select(label, current, options, onchange) {
+
+  /**
+   * @param {string} label
+   * @param {string} current
+   * @param {string[][]} options
+   * @param {(value: string) => void} onChosen
+   */
+  function select(label, current, options, onChosen) {
     const all = options.some(([value]) => value === current) ? options : [...options, [current, `${current} (gone)`]];
+    /** @param {Edit} event */
+    const onchange = (event) => onChosen(event.target.value);
     return h(
       'select',
-      { 'aria-label': label, onchange: (event) => onchange(event.target.value) },
+      { 'aria-label': label, onchange },
       all.map(([value, text]) => h('option', { key: value, value, selected: value === current }, text)),
     );
   }
+  /** @param {Edit} event */
+  const oninput = (event) => {
+    logs.search = event.target.value;
+    redraw();
+  };
+  /** @param {Edit} event */
+  const togglePrevious = (event) => choose({ previous: event.target.checked });
   const hasPrevious = source.previous || placed(job).some(hasPreviousRun);
   return [
     h('input', {
       type: 'search',
       placeholder: 'Search',
       'aria-label': 'Search the logs',
-      oninput: (event) => {
-        logs.search = event.target.value;
-        redraw();
-      },
+      oninput,
     }),
     select(
       'Container',
@@ -138,12 +200,13 @@ function controls(job, logs) {
     hasPrevious &&
     h(
       'label',
-      h('input', { type: 'checkbox', onchange: (event) => choose({ previous: event.target.checked }) }),
+      h('input', { type: 'checkbox', onchange: togglePrevious }),
       ' Previous run',
     ),
   ];
 }
 
+/** @type {Tab<Logs>} */
 export const logsTab = {
   async load(job, before) {
     const logs = before ??
@@ -153,7 +216,7 @@ export const logsTab = {
   },
   view(_, job, logs) {
     const { lines, errors, error, isCurrent, isTrimmed } = logs.buffer;
-    const pattern = logs.search && new RegExp(`(${logs.search.replace(/[^\w\s]/g, '\\$&')})`, 'i');
+    const pattern = logs.search ? new RegExp(`(${logs.search.replace(/[^\w\s]/g, '\\$&')})`, 'i') : null;
     const found = lines.filter((line) =>
       ['', line.stream].includes(logs.stream) && (!pattern || pattern.test(line.text))
     );

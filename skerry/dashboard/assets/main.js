@@ -1,7 +1,8 @@
 // The frame of the dashboard: login, navigation, theme, keyboard shortcuts and polling.
 
-import { api, hasToken, setToken, takeToken } from './api.js';
+import { api, asFailure, hasToken, setToken, takeToken } from './api.js';
 import { h, patch } from '../../../chaos/report/picture/dom.js';
+import { present } from '../../../chaos/report/picture/present.js';
 import { clusterPage } from './cluster.js';
 import { injected } from './effects.js';
 import { runPage, runsPage, scenariosPage, searchesPage, searchPage } from './experiments.js';
@@ -11,12 +12,30 @@ import { routesPage } from './traffic.js';
 import { badge, button, dialog, empty, field, problem, seconds, table } from './widgets.js';
 import { applicationPage, jobsPage, nodesPage } from './workloads.js';
 
+/** @import { Child } from '../../../chaos/report/picture/dom.js' */
+/** @import { Failure } from './api.js' */
+
 /**
  * A page is a function of the state and of the data that it loads for itself.
- * @typedef {object} Page
- * @property {(id: string, before: any, state: Api.DashboardState | null) => any} [load] `before` is its last result.
- * @property {(data: any) => number} [size] The number of items. A longer page is loaded less often.
- * @property {(state: Api.DashboardState, data: any) => any} view
+ * `load` is given its last result as `before`. `size` counts the items, because a longer page is loaded less often.
+ * @template Data
+ * @typedef {{
+ *   load(id: string, before: Data | null, state: Api.DashboardState | null): Data | Promise<Data>,
+ *   size?(data: Data): number,
+ *   view(state: Api.DashboardState, data: Data): Child,
+ * }} Page
+ */
+/** @typedef {{ name: string, title: string, list: Page<unknown>, item?: Page<unknown>, isLocal?: boolean }} Section */
+/** @typedef {{ pendingMs?: number | null, loadedMs?: number }} Times */
+/**
+ * The open page, and what it has loaded.
+ * @typedef {object} Route
+ * @property {Section} section
+ * @property {string} id
+ * @property {Page<unknown>} page
+ * @property {unknown} data
+ * @property {Failure | null} error
+ * @property {Times} times
  */
 
 const POLL_MS = 1000;
@@ -24,6 +43,7 @@ const STATE_POLL_MS = 400; // for faults from other clients. The server asks the
 const OVERDUE_MS = 3000;
 const PER_ITEM_MS = 3; // long lists cost the replicas more, so they are refreshed less often
 // A local section shows files, not the replicas' state.
+/** @type {Section[]} */
 const SECTIONS = [
   { name: 'cluster', title: 'Cluster', list: clusterPage },
   { name: 'nodes', title: 'Nodes', list: nodesPage, item: nodePage },
@@ -48,23 +68,34 @@ const SHORTCUTS = [
 const root = document.documentElement;
 /** @type {Api.DashboardState | null} */
 let state = null;
+/** @type {Failure | null} */
 let stateError = null;
-let route = null;
+let route = navigate();
+/** @type {Times} */
 const stateTimes = {};
 
+/**
+ * Return the route that the URL names, and set the title.
+ * @returns {Route}
+ */
 function navigate() {
   const [, name, ...rest] = location.hash.split('/');
   const isApplication = name === 'applications';
   const section = SECTIONS.find((each) => each.name === (isApplication ? 'jobs' : name)) ?? SECTIONS[0];
   const id = section.item ? rest.filter((part) => /^\w[\w.=+-]*$/.test(part)).join('/') : '';
   const item = isApplication ? applicationPage : section.item;
-  route = { section, id, page: id ? item : section.list, data: null, error: null, times: {} };
   document.title = `${id || section.title} · Skerry`;
+  return { section, id, page: id && item ? item : section.list, data: null, error: null, times: {} };
 }
 
-/** Call `step` repeatedly while the tab is visible. Return a function that calls it again at once. */
+/**
+ * Call `step` repeatedly while the tab is visible. Return a function that calls it again at once.
+ * @param {() => Promise<number>} step
+ */
 function poller(step) {
-  let [timer, active, again] = [0, false, false];
+  /** @type {ReturnType<typeof setTimeout> | undefined} */
+  let timer;
+  let [active, again] = [false, false];
   return async function poll() {
     clearTimeout(timer);
     again = active;
@@ -77,7 +108,12 @@ function poller(step) {
   };
 }
 
-/** Await `load`, and note in `times` since when it is pending and when it last succeeded. */
+/**
+ * Await `load`, and note in `times` since when it is pending and when it last succeeded.
+ * @template T
+ * @param {Times} times
+ * @param {() => T | Promise<T>} load
+ */
 async function timed(times, load) {
   times.pendingMs = Date.now();
   try {
@@ -89,7 +125,11 @@ async function timed(times, load) {
   }
 }
 
-/** The age in seconds of the data on the page, if it is out of date. Otherwise 0. */
+/**
+ * The age in seconds of the data on the page, if it is out of date. Otherwise 0.
+ * @param {Times} times
+ * @param {Failure | null} error
+ */
 function staleS(times, error) {
   const isOverdue = error || (times.pendingMs && Date.now() - times.pendingMs > OVERDUE_MS);
   return isOverdue && times.loadedMs ? (Date.now() - times.loadedMs) / 1000 : 0;
@@ -99,7 +139,7 @@ const pollState = poller(async () => {
   try {
     [state, stateError] = [await timed(stateTimes, () => api('state')), null];
   } catch (error) {
-    stateError = error;
+    stateError = asFailure(error);
   }
   return STATE_POLL_MS + PER_ITEM_MS * (state?.nodes.length ?? 0);
 });
@@ -108,13 +148,13 @@ const pollPage = poller(async () => {
   const current = route;
   try {
     [current.data, current.error] = [
-      await timed(current.times, () => current.page.load?.(current.id, current.data, state)),
+      await timed(current.times, () => current.page.load(current.id, current.data, state)),
       null,
     ];
   } catch (error) {
-    current.error = error;
+    current.error = asFailure(error);
   }
-  return POLL_MS + PER_ITEM_MS * ((current.data && current.page.size?.(current.data)) ?? 0);
+  return POLL_MS + PER_ITEM_MS * (current.data ? current.page.size?.(current.data) ?? 0 : 0);
 });
 
 function refresh() {
@@ -135,9 +175,10 @@ const showShortcuts = () =>
   );
 
 function login() {
+  /** @param {SubmitEvent & { target: HTMLFormElement }} event */
   const onsubmit = (event) => {
     event.preventDefault();
-    setToken(String(new FormData(event.target).get('token')).split('token=').pop());
+    setToken(String(new FormData(event.target).get('token')).replace(/.*token=/, ''));
     refresh();
   };
   return h(
@@ -162,19 +203,24 @@ function login() {
   );
 }
 
-/** Describe a page. An uncaught error would leave the old page and health on the screen, as if they were current. */
-function view(page, data) {
+/**
+ * Describe a page. An uncaught error would leave the old page and health on the screen, as if they were current.
+ * @param {Page<unknown>} page
+ * @param {Api.DashboardState} current
+ * @param {unknown} data
+ */
+function view(page, current, data) {
   try {
-    return page.view(state, data);
+    return page.view(current, data);
   } catch (error) {
     console.error(error);
-    return problem({ message: `This page cannot be shown: ${error.message}` });
+    return problem({ message: `This page cannot be shown: ${asFailure(error).message}` });
   }
 }
 
 function frame() {
   const { section, page, data, error, id } = route;
-  const ready = state && (data || !page.load);
+  const failure = stateError ?? error;
   const run = state?.run?.running && state.run;
   const faults = state && !stateError ? injected(state) : [];
   const stateAgeS = staleS(stateTimes, stateError) + (state?.stale_s ?? 0);
@@ -212,19 +258,19 @@ function frame() {
     h(
       'main',
       { key: `${section.name}/${id}`, tabindex: -1, class: stateError && 'offline' },
-      (stateError ?? error) && problem(stateError ?? error),
+      failure && problem(failure),
       ageS > 0 &&
         h(
           'p.notice.warn',
           `This is the last known state, from ${seconds(ageS)} ago. ${whyStale}`,
         ),
-      ready ? view(page, data) : !stateError && !error && empty('Loading…'),
+      state && data ? view(page, state, data) : !failure && empty('Loading…'),
     ),
   ];
 }
 
 function draw() {
-  patch(document.getElementById('app'), stateError?.status === 401 ? login() : frame());
+  patch(present(document.getElementById('app')), stateError?.status === 401 ? login() : frame());
   if (state || stateError) root.dataset.ready = 'yes';
 }
 
@@ -237,9 +283,9 @@ addEventListener('keydown', (event) => {
   control.click();
 });
 addEventListener('hashchange', () => {
-  navigate();
+  route = navigate();
   draw();
-  document.querySelector('main').focus({ preventScroll: true });
+  document.querySelector('main')?.focus({ preventScroll: true });
   scrollTo(0, 0);
   pollPage();
 });
@@ -249,8 +295,8 @@ addEventListener('resize', draw);
 setInterval(() => staleS(stateTimes, stateError) && draw(), POLL_MS); // no poll ends, but the age grows
 document.addEventListener('visibilitychange', refresh);
 
-if (localStorage.getItem('skerry-theme')) root.dataset.theme = localStorage.getItem('skerry-theme');
+const theme = localStorage.getItem('skerry-theme');
+if (theme) root.dataset.theme = theme;
 takeToken();
-navigate();
 draw();
 refresh();

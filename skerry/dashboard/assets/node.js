@@ -4,15 +4,20 @@ import { nodeButton } from './actions.js';
 import { eventsCard, readEvents, readUsage, usageCard } from './activity.js';
 import { api } from './api.js';
 import { h } from '../../../chaos/report/picture/dom.js';
-import { nodeState } from './topology.js';
+import { nodeState, withLiveState } from './topology.js';
 import { badge, capital, card, facts, heading, jobLink, plural, staleNotice, table } from './widgets.js';
 import { cpuMeter, crumb, driver, exitText, memoryMeter } from './workloads.js';
 
+/** @import { Events, Usage } from './activity.js' */
+/** @import { Page } from './main.js' */
+
+/** @param {string} id */
 const allocationLink = (id) => jobLink(id.replace(/\.\d+$/, ''), id);
 
 /**
  * The state `lost` hides whether the node is cordoned, so a lost node has every button.
  * @param {Api.DashboardState} state
+ * @param {Api.NodeResponse} node
  */
 const buttons = (state, node) => [
   node.state !== 'ready' && nodeButton(state, node, 'uncordon', node.state !== 'lost' && 'primary'),
@@ -20,6 +25,7 @@ const buttons = (state, node) => [
   node.state !== 'draining' && nodeButton(state, node, 'drain', 'danger'),
 ];
 
+/** @param {Api.NodeResponse} node */
 function drainCard(node) {
   const live = node.live_drain;
   if (node.state === 'cordoned' && live?.state === 'failed') {
@@ -61,7 +67,7 @@ function drainCard(node) {
   );
 }
 
-/** @type {import('./main.js').Page} */
+/** @type {Page<{ node: Api.NodeResponse, usage: Usage, events: Events }>} */
 export const nodePage = {
   async load(id, before) {
     const [node, usage, events] = await Promise.all([
@@ -82,7 +88,7 @@ export const nodePage = {
     ),
     card(
       'Node',
-      badge(nodeState({ ...node, process: state.nodes.find(({ id }) => id === node.id)?.process })),
+      badge(nodeState(withLiveState(state, node))),
       facts({
         CPU: cpuMeter(node),
         Memory: memoryMeter(node),

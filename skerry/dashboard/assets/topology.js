@@ -3,6 +3,7 @@
 import { h } from '../../../chaos/report/picture/dom.js';
 import { absent, EFFECTS, halted, impairment, isBlocked, linksEffect } from '../../../chaos/report/picture/effects.js';
 import { reportedState, shardColour } from '../../../chaos/report/picture/picture.js';
+import { present } from '../../../chaos/report/picture/present.js';
 import {
   arrows,
   circle,
@@ -17,14 +18,34 @@ import {
 } from '../../../chaos/report/picture/shapes.js';
 import { badge, empty, table, tone } from './widgets.js';
 
+/** @import { Effect, ProcessState } from '../../../chaos/report/picture/effects.js' */
+/** @import { NodeReport } from '../../../chaos/report/picture/picture.js' */
+/** @import { Down, Picker, Select, Target } from '../../../chaos/report/picture/shapes.js' */
+
+/** @typedef {Record<'id' | 'state' | 'node' | 'name' | 'label', string> & { effect: Effect | null }} DrawnAllocation */
+
 const CIRCLES_MAX = 7; // with more, the arrows are too close to each other to be selected
+/** @type {Record<string, [down: number, right: number]>} */
 const GRID_STEPS = { ArrowUp: [-1, 0], ArrowDown: [1, 0], ArrowLeft: [0, -1], ArrowRight: [0, 1] };
 
+/** @param {NodeReport & { process: ProcessState }} node */
 export const nodeState = (node) => halted(node.process) ?? absent(node.process) ?? reportedState(node);
+
+/**
+ * Add what only the dashboard's state knows to a node that was read from one replica.
+ * @param {Api.DashboardState} state
+ * @param {Api.NodeSummary | Api.NodeResponse | Api.NodeView} node
+ */
+export function withLiveState(state, node) {
+  const live = state.nodes.find(({ id }) => id === node.id);
+  return { ...node, process: live?.process, provisional: live?.provisional ?? false };
+}
 
 /**
  * Describe how one replica reaches another, as it reports it.
  * @param {Api.DashboardState} state
+ * @param {string} from
+ * @param {string} to
  */
 export function describeRoute(state, from, to) {
   const route = state.replicas.find(({ id, responding }) => id === from && responding)?.report?.routes.find((each) =>
@@ -35,20 +56,40 @@ export function describeRoute(state, from, to) {
   return `${route.via.length ? `via ${route.via.join(', ')}` : 'direct'}, ${delay}`;
 }
 
-/** Move the focus to the next control of the grid with an arrow key. Tab would have to pass through every link. */
+/**
+ * Move the focus to the next control of the grid with an arrow key. Tab would have to pass through every link.
+ * @param {KeyboardEvent & { target: Element, currentTarget: HTMLTableElement }} event
+ */
 function moveInGrid(event) {
   if (!(event.key in GRID_STEPS)) return;
   event.preventDefault();
   const [down, right] = GRID_STEPS[event.key];
-  const cell = event.target.closest('td, th');
+  const cell = /** @type {HTMLTableCellElement} */ (event.target.closest('td, th'));
+  const { rowIndex } = present(cell.closest('tr'));
+
+  /**
+   * @param {number} steps
+   * @returns {HTMLElement | null | undefined}
+   */
   const control = (steps) =>
-    event.currentTarget.rows[cell.parentNode.rowIndex + steps * down]?.cells[cell.cellIndex + steps * right]
-      ?.querySelector('[role=button]');
+    event.currentTarget.rows[rowIndex + steps * down]?.cells[cell.cellIndex + steps * right]?.querySelector(
+      '[role=button]',
+    );
   (control(1) ?? control(2))?.focus(); // the diagonal has none
 }
 
-/** Draw members as a grid, with a cell for the link from each row to each column. */
+/**
+ * Draw members as a grid, with a cell for the link from each row to each column.
+ * @param {Api.NetworkView} network
+ * @param {DrawnAllocation[]} members
+ * @param {Picker} pick
+ * @param {Down} down
+ */
 function linkGrid(network, members, pick, down) {
+  /**
+   * @param {string} from
+   * @param {string} to
+   */
   function cell(from, to) {
     if (from === to) return h('td');
     const link = impairment(network, from, to);
@@ -63,6 +104,11 @@ function linkGrid(network, members, pick, down) {
       ),
     );
   }
+
+  /**
+   * @param {DrawnAllocation} allocation
+   * @param {number} n
+   */
   const row = ({ id, name, label, state, effect }, n) =>
     h(
       'tr',
@@ -108,23 +154,26 @@ function linkGrid(network, members, pick, down) {
 }
 
 /**
- * Draw the allocations of a job or application, and the links between them. `selected` is {id} or {from, to}, and
- * `select` is called with the same.
+ * Draw the allocations of a job or application, and the links between them.
+ * @param {Api.NetworkView} network
+ * @param {Target | null} selected
+ * @param {Select} select
  */
 export function workloadTopology(network, selected, select) {
   const allocations = [...network.allocations].sort((a, b) => a.id.localeCompare(b.id, 'en', { numeric: true }));
   const ids = allocations.map(({ id }) => id);
   const pick = picker(selected, select);
   const down = Object.fromEntries(
-    allocations.map(({ id, state }) => [id, ['killed', 'paused'].includes(state) && state]),
+    allocations.map(({ id, state }) => [id, (state === 'killed' || state === 'paused') && state]),
   );
   const spansNamespaces = new Set(ids.map((id) => id.split('/')[0])).size > 1;
   const members = allocations.map(({ id, state, node }) => {
     const job = id.slice(0, id.lastIndexOf('.'));
     const name = ids.some((other) => other.startsWith(`${job}.`) && other !== id) ? id : job;
+    const halt = down[id];
     const onLinks = linksEffect(network, id, ids);
     // Other jobs may still reach it.
-    const effect = EFFECTS[down[id]] ?? (onLinks === EFFECTS.isolated ? EFFECTS.noPeers : onLinks);
+    const effect = halt ? EFFECTS[halt] : onLinks === EFFECTS.isolated ? EFFECTS.noPeers : onLinks;
     return {
       id,
       state,
@@ -138,6 +187,7 @@ export function workloadTopology(network, selected, select) {
   if (ids.length > CIRCLES_MAX || !areNamesDistinct) return linkGrid(network, members, pick, down);
 
   const { at, viewBox } = layout(ids);
+  /** @param {DrawnAllocation} allocation */
   const shape = ({ id, state, node, effect, name, label }) =>
     circle(
       { ...pick({ id }, label), class: effect ? 'plain' : tone(state), transform: `translate(${at[id]})` },
@@ -156,24 +206,45 @@ export function workloadTopology(network, selected, select) {
 }
 
 /**
- * Draw the hash ring. `ring` has each owner's `share` and its `arcs`, as [start, end] fractions of the circle.
+ * The drawn arcs of each owner. There are thousands, and the page is drawn several times a second.
+ * @type {WeakMap<Api.RingOwner, string>}
+ */
+const ringPaths = new WeakMap();
+
+/**
+ * Draw the hash ring. An owner's `arcs` are [start, end] fractions of the circle.
  * @param {Api.DashboardState} state
+ * @param {Api.RingView} ring
  */
 export function hashRing(state, ring) {
   if (!ring?.owners.length) return empty('No replica owns a shard yet.');
+
+  /**
+   * @param {number} fraction
+   * @param {number} radius
+   */
   const point = (fraction, radius) => [
     radius * Math.sin(2 * Math.PI * fraction),
     -radius * Math.cos(2 * Math.PI * fraction),
   ];
+
+  /**
+   * @param {number} fraction
+   * @param {number} radius
+   */
   const xy = (fraction, radius) => point(fraction, radius).map((value) => value.toFixed(2)).join(' ');
+  /** @param {string | null} id */
   const colour = (id) => shardColour(state, id);
   const laneWidth = Math.min(12, 36 / ring.owners.length); // thousands of arcs are legible only with a lane per owner
+  /** @param {string | null} id */
   const lane = (id) => 86 - laneWidth * Math.max(0, ring.owners.findIndex((owner) => owner.id === id));
   for (const owner of ring.owners) {
     const r = lane(owner.id);
-    owner.path ??= owner.arcs.map(([start, end]) =>
+    if (ringPaths.has(owner)) continue;
+    const arcs = owner.arcs.map(([start, end]) =>
       `M${xy(start, r)}A${r} ${r} 0 ${+(end - start > 0.5)} 1 ${xy(Math.min(end, 0.99999), r)}`
-    ).join('');
+    );
+    ringPaths.set(owner, arcs.join(''));
   }
   const labelled = state.nodes.length <= 16;
   let [previous, level] = [-1, 0];
@@ -188,13 +259,16 @@ export function hashRing(state, ring) {
       labelled && h('text', { x, y }, node.id.slice(0, 6)),
     );
   });
+  /** @param {string} id */
   const owned = (id) => state.nodes.filter((node) => node.owner === id).map((node) => node.id);
   return h(
     'div.ring',
     h(
       'svg',
       { viewBox: '-128 -128 256 256', role: 'img', 'aria-label': 'The hash ring; the table lists the same data' },
-      ring.owners.map((owner) => h('path', { d: owner.path, 'stroke-width': laneWidth - 2, class: colour(owner.id) })),
+      ring.owners.map((owner) =>
+        h('path', { d: ringPaths.get(owner), 'stroke-width': laneWidth - 2, class: colour(owner.id) })
+      ),
       marks,
       h('text.count', { y: -8 }, state.nodes.length),
       h('text.unit', { y: 14 }, 'nodes'),

@@ -5,13 +5,21 @@ import { chart, rounded } from './chart.js';
 import { h } from '../../../chaos/report/picture/dom.js';
 import { capital, card, clock, empty, facts, heading, jobLink, Pager, problem, staleNotice, table } from './widgets.js';
 
+/** @import { Child } from '../../../chaos/report/picture/dom.js' */
+/** @import { Failure } from './api.js' */
+/** @import { ChartPoint } from './chart.js' */
+/** @import { Page } from './main.js' */
+
 const WINDOWS_S = [60, 120, 180, 300, 450, 600, 900, 1200];
 const GAP_S = 10;
 const FORECAST_TONES = { active: 'good', learning: 'plain', poor: 'warn' };
 
+/** @param {number} fraction */
 const percent = (fraction) => `${rounded(100 * fraction)}%`;
+/** @param {Child[]} items */
 const lines = (items) => items.map((item) => h('div', item));
 
+/** @param {Api.Match} match */
 function matchOf({ hosts, path = '/', path_type: type, headers = {} }) {
   return lines([
     ...(hosts ?? ['*']).map((host) => [h('code', host + path), type === 'exact' && h('span.soft', ' exactly')]),
@@ -19,21 +27,30 @@ function matchOf({ hosts, path = '/', path_type: type, headers = {} }) {
   ]);
 }
 
+/** @param {Api.RateLimit} limit */
 function limitOf({ requests, period_ms: periodMs = 1000, per, header }) {
   return `${requests} per ${periodMs / 1000} s${per && per !== 'route' ? ` and ${header ?? per}` : ''}`;
 }
 
 const pager = new Pager();
 
-/** @type {import('./main.js').Page} */
+/** @type {Page<Api.RouteList & { jobs: Set<string> }>} */
 export const routesPage = {
   async load() {
-    const [page, { jobs }] = await Promise.all([pager.load('routes', 'routes'), api('jobs')]);
+    const [page, { jobs }] = await Promise.all([
+      pager.load((query) => api(`routes?${query}`), ({ routes }) => routes),
+      api('jobs'),
+    ]);
     return { ...page, jobs: new Set(jobs.map(({ job }) => job)) };
   },
   size: ({ routes, jobs }) => routes.length + jobs.size,
   view(state, page) {
     const { routes, jobs } = page;
+
+    /**
+     * @param {Api.RouteSpec} spec
+     * @param {Api.BackendSummary} backend
+     */
     const backend = ({ namespace }, { service, port, revision, percent: share, ready }) => [
       jobs.has(`${namespace}/${service}`) ? jobLink(`${namespace}/${service}`, service) : service,
       port && `:${port}`,
@@ -67,15 +84,33 @@ export const routesPage = {
   },
 };
 
-/** Return how to show a metric: {unit, scale}. */
+/**
+ * Return the unit in which to show a metric, and the factor that converts to it.
+ * @param {Api.MetricStatus} metric
+ */
 const displayOf = ({ unit }) => (unit === 'bytes' ? { unit: 'MiB', scale: 2 ** -20 } : { unit, scale: 1 });
 
+/**
+ * @param {number} now
+ * @param {Api.AutoscalingStatus} status
+ */
 function recentCharts(now, { series, metrics: [metric], forecast, decisions }) {
   const ageS = now - series[0].time_ms / 1000;
-  const axis = { now, pastS: WINDOWS_S.find((each) => each > ageS) ?? WINDOWS_S.at(-1), gapS: GAP_S };
+  const axis = { now, pastS: WINDOWS_S.find((each) => each > ageS) ?? Math.max(...WINDOWS_S), gapS: GAP_S };
+
+  /**
+   * @param {string} label
+   * @param {string} colour
+   * @param {(point: Api.Point) => number | null} read
+   * @param {{ scale?: number, stepped?: boolean, dashed?: boolean }} [options]
+   */
   const line = (label, colour, read, { scale = 1, stepped = false, dashed = false } = {}) => {
-    const points = series.map((point) => [point.time_ms / 1000, read(point) === null ? null : scale * read(point)]);
-    const latest = points.at(-1)[1];
+    /** @type {ChartPoint[]} */
+    const points = series.map((point) => {
+      const value = read(point);
+      return [point.time_ms / 1000, value === null ? null : scale * value];
+    });
+    const latest = points.at(-1)?.[1] ?? null;
     return { label, colour, points, latest: latest === null ? null : rounded(latest), stepped, dashed };
   };
   const { unit, scale } = displayOf(metric);
@@ -104,8 +139,18 @@ function recentCharts(now, { series, metrics: [metric], forecast, decisions }) {
   ];
 }
 
+/**
+ * @param {number} now
+ * @param {Api.MetricStatus} metric
+ * @param {Api.ForecastStatus} forecast
+ */
 function historyChart(now, metric, { history, upcoming, step_s: stepS }) {
   const { unit, scale } = displayOf(metric);
+
+  /**
+   * @param {[startMs: number, load: number | null][]} steps
+   * @returns {ChartPoint[]}
+   */
   const middles = (steps) =>
     steps.map(([startMs, load]) => [startMs / 1000 + stepS / 2, load === null ? null : scale * load]);
   const futureS = Math.max(0, (upcoming.at(-1)?.[0] ?? 0) / 1000 + stepS - now);
@@ -114,7 +159,7 @@ function historyChart(now, metric, { history, upcoming, step_s: stepS }) {
     {
       label: 'forecast',
       colour: 'series-3',
-      points: middles(upcoming.length ? [history.at(-1), ...upcoming] : []),
+      points: middles(upcoming.length ? [...history.slice(-1), ...upcoming] : []),
       dashed: true,
     },
   ], {
@@ -129,10 +174,12 @@ function historyChart(now, metric, { history, upcoming, step_s: stepS }) {
 /**
  * The cards for a job's autoscaling status, or for the error with which reading it failed.
  * @param {Api.DashboardState} state
+ * @param {Api.AutoscalingStatus | Failure} status
  */
 export function autoscalingCards(state, status) {
   if (status instanceof Error) return card('Autoscaling', null, problem(status));
   const { enabled, metrics, series, forecast, decisions } = status;
+  /** @param {Api.MetricStatus} metric */
   const reading = (metric) => {
     const { unit, scale } = displayOf(metric);
     return [
@@ -140,6 +187,7 @@ export function autoscalingCards(state, status) {
       `${rounded(scale * metric.total)} ${unit}, target ${rounded(scale * metric.target)} each`,
     ];
   };
+  /** @param {number} ms */
   const time = (ms) => (state.time_s - ms / 1000 > 43_200 ? new Date(ms).toLocaleString('en-GB') : clock(ms / 1000));
   return [
     enabled &&
@@ -164,7 +212,7 @@ export function autoscalingCards(state, status) {
         ? h(
           'div.columns',
           recentCharts(state.time_s, status),
-          forecast?.history.length > 0 && historyChart(state.time_s, metrics[0], forecast),
+          forecast && forecast.history.length > 0 && historyChart(state.time_s, metrics[0], forecast),
         )
         : empty('No measurements yet. The charts start empty after an election.'),
     ),

@@ -1,17 +1,24 @@
 // A job's revisions with their differences, and the rollback to one of them.
 
 import { isStopped, writeDialog } from './actions.js';
-import { api } from './api.js';
+import { api, post } from './api.js';
 import { h } from '../../../chaos/report/picture/dom.js';
-import { button, card, dateTime, empty, field, post, toast } from './widgets.js';
+import { button, card, dateTime, empty, field, toast } from './widgets.js';
+
+/** @import { Tab } from './job.js' */
+/** @import { FormValues } from './widgets.js' */
 
 /** The fields that a rollback takes from the current version. */
 const KEPT =
   /^(replicas|priority|autoscaling|depends_on|disruptionBudget|strategy|minReadySeconds|progressDeadlineSeconds)/;
 
+/** @param {unknown} value */
 const text = (value) => (typeof value === 'string' && value ? value : JSON.stringify(value));
 
-/** Only null is unset. An empty value is a setting: `egress: []` allows no connections. */
+/**
+ * Only null is unset. An empty value is a setting: `egress: []` allows no connections.
+ * @param {Api.FieldChange[]} changes
+ */
 function diff(changes) {
   return h(
     'div.diff',
@@ -25,8 +32,11 @@ function diff(changes) {
 /**
  * What returning to `version` changes: the later revisions, undone from the newest to the oldest.
  * @param {Api.DashboardState} state
+ * @param {Api.RevisionSummary[]} revisions
+ * @param {number} version
  */
 function undone(state, revisions, version) {
+  /** @type {Map<string, Api.FieldChange>} */
   const changes = new Map();
   for (const change of revisions.filter((each) => each.version > version).flatMap((each) => each.changes)) {
     changes.set(change.field, {
@@ -36,11 +46,15 @@ function undone(state, revisions, version) {
       after: change.before,
     });
   }
+  /** @param {Api.FieldChange} change */
   const mayDiffer = ({ before, after }) => text(before) !== text(after) || text(before).includes(state.redacted_value);
   return [...changes.values()].filter((change) => mayDiffer(change) && !KEPT.test(change.field));
 }
 
-/** Read what the effect of a rollback depends on. `key` changes with it, but not when the job is only scaled. */
+/**
+ * Read what the effect of a rollback depends on. `key` changes with it, but not when the job is only scaled.
+ * @param {string} job
+ */
 async function readBasis(job) {
   const [{ revisions }, detail] = await Promise.all([api(`jobs/${job}/history`), api(`jobs/${job}?limit=1`)]);
   return { revisions, detail, key: [detail.created_ms, revisions[0]?.version, isStopped(detail)].join() };
@@ -49,6 +63,8 @@ async function readBasis(job) {
 /**
  * Ask for a rollback to `version`, by default to the latest revision that differs from the current one.
  * @param {Api.DashboardState} state
+ * @param {string} job
+ * @param {number} [version]
  */
 async function rollBack(state, job, version) {
   let basis = await readBasis(job);
@@ -56,6 +72,7 @@ async function rollBack(state, job, version) {
   if (!earlier.length) return toast('This job has no earlier revision.', 'warn');
   const first = version ??
     (earlier.find((each) => undone(state, basis.revisions, each.version).length) ?? earlier[0]).version;
+  /** @param {FormValues} values */
   function body(values) {
     const changes = undone(state, basis.revisions, Number(values.version ?? first));
     return [
@@ -78,6 +95,12 @@ async function rollBack(state, job, version) {
       changes.length ? diff(changes) : h('p.soft', 'It has the same settings as the current revision.'),
     ];
   }
+
+  /**
+   * @param {FormValues} values
+   * @param {string} id
+   * @param {boolean} mayBeApplied
+   */
   async function send(values, id, mayBeApplied) {
     // The API takes no expected version for a rollback. A retry skips the check, because it would find its own change.
     const shown = basis;
@@ -98,10 +121,19 @@ async function rollBack(state, job, version) {
   });
 }
 
-/** @param {Api.DashboardState} state */
+/**
+ * @param {Api.DashboardState} state
+ * @param {Api.JobDetail} detail
+ */
 export const rollbackButton = (state, { job }) => button('Roll back…', () => rollBack(state, job));
 
-/** @param {Api.DashboardState} state */
+/**
+ * @param {Api.DashboardState} state
+ * @param {string} job
+ * @param {Api.RevisionSummary} revision
+ * @param {number} position
+ * @param {Api.RevisionSummary[]} revisions
+ */
 function revisionCard(state, job, revision, position, revisions) {
   const { version, changes, images = {} } = revision;
   const nothing = position === revisions.length - 1 ? 'The oldest revision that is kept.' : 'No setting changed.';
@@ -124,6 +156,7 @@ function revisionCard(state, job, revision, position, revisions) {
   );
 }
 
+/** @type {Tab<Api.JobHistory>} */
 export const versionsTab = {
   load: ({ job }) => api(`jobs/${job}/history`),
   view: (state, job, { revisions }) => [

@@ -1,8 +1,17 @@
 // Building blocks and formatting shared by the pages.
 
-import { api } from './api.js';
+import { asFailure } from './api.js';
 import { h, patch } from '../../../chaos/report/picture/dom.js';
+import { present } from '../../../chaos/report/picture/present.js';
 
+/** @import { Child, Props } from '../../../chaos/report/picture/dom.js' */
+/** @import { Failure } from './api.js' */
+
+/** @typedef {Record<string, string>} FormValues The fields of a form, by name. */
+/** @typedef {{ target: HTMLInputElement }} Edit An `input` or a `change` event. */
+/** @typedef {{ kind?: string | false, unless?: string | false } & Props} ButtonOptions */
+
+/** @type {Record<string, string[]>} */
 const TONES = {
   good: ['healthy', 'ready', 'running', 'pass', 'complete', 'ok', 'applied', 'adopted', 'succeeded'],
   warn: [
@@ -48,20 +57,36 @@ const TONES = {
 export const ROWS_MAX = 200;
 const EMPTY_PAGES_MAX = 25;
 
+/** @param {string} word */
 export const tone = (word) => Object.keys(TONES).find((name) => TONES[name].includes(word)) ?? 'plain';
+/** @param {string} word */
 export const badge = (word) => h('span.badge', { class: tone(word) }, word);
+/** @param {...Child} text */
 export const empty = (...text) => h('p.empty', text);
+/** @param {Pick<Failure, 'message' | 'hint'>} error */
 export const problem = (error) =>
   h('p.notice.bad', { role: 'alert' }, h('strong', capital(error.message)), error.hint && ` Hint: ${error.hint}`);
+/** @param {string} text */
 export const capital = (text) => text.charAt(0).toUpperCase() + text.slice(1) + (/[.?]$/.test(text) ? '' : '.');
+/** @param {number} count */
 export const amount = (count) => count.toLocaleString('en');
+
+/**
+ * @param {number} count
+ * @param {string} noun
+ */
 export const plural = (count, noun) => `${amount(count)} ${noun}${count === 1 ? '' : 's'}`;
+/** @param {number} millicores */
 export const cpu = (millicores) => (millicores % 1000 ? `${millicores}m` : String(millicores / 1000));
+/** @param {number} bytes */
 export const memory = (bytes) =>
   bytes >= 2 ** 30 ? `${+(bytes / 2 ** 30).toFixed(1)} GiB` : `${Math.round(bytes / 2 ** 20)} MiB`;
+/** @param {number} s */
 export const seconds = (s) =>
   s < 60 ? `${Math.max(0, Math.round(s))} s` : `${Math.floor(s / 60)} min ${Math.floor(s % 60)} s`;
+/** @param {number} unixS */
 export const clock = (unixS) => new Date(unixS * 1000).toLocaleTimeString('en-GB');
+/** @param {number} unixMs */
 export const dateTime = (unixMs) =>
   new Date(unixMs).toLocaleString('en-GB', {
     month: 'short',
@@ -70,11 +95,22 @@ export const dateTime = (unixMs) =>
     minute: '2-digit',
     second: '2-digit',
   });
+
+/**
+ * @param {string} id
+ * @param {string} [label]
+ */
 export const jobLink = (id, label = id.replace(/^default\//, '')) => h('a', { href: `#/jobs/${id}` }, label);
-/** An application's ID is namespace/name. That of an experiment's system is only its namespace. */
-export const isExperiment = (id) => Boolean(id) && !id.includes('/');
+/**
+ * An application's ID is namespace/name. That of an experiment's system is only its namespace.
+ * @param {string | undefined} id
+ */
+export const isExperiment = (id) => Boolean(id && !id.includes('/'));
+/** @param {string} id */
 export const applicationName = (id) => (isExperiment(id) ? `experiment ${id}` : id.replace(/^default\//, ''));
+/** @param {string | undefined} id */
 export const applicationLink = (id) => (id ? h('a', { href: `#/applications/${id}` }, applicationName(id)) : null);
+/** @param {string | null} id */
 export const nodeLink = (id) => (id ? h('a', { href: `#/nodes/${id}` }, id) : '–');
 /**
  * The number of all nodes. `state.nodes` has only the first ones of a large cluster.
@@ -86,15 +122,30 @@ export const staleNotice = (state) =>
   !state.status?.available && state.stale_s === null &&
   h('p.notice.warn', 'The cluster has no quorum. This is one replica’s copy of the state, which may be out of date.');
 
+/**
+ * @param {string} title
+ * @param {Child} tools
+ * @param {...Child} body
+ */
 export function card(title, tools, ...body) {
   return h('section.card', { 'aria-label': title }, h('header', h('h2', title), h('div.tools', tools)), body);
 }
 
+/**
+ * @param {Child} title
+ * @param {Child} subtitle
+ * @param {...Child} tools
+ */
 export function heading(title, subtitle, ...tools) {
   return h('div.heading', h('div', h('h1', title), h('p', subtitle)), h('div.tools', tools));
 }
 
-/** A table. A column whose title starts with '#' is numeric. */
+/**
+ * A table. A column whose title starts with '#' is numeric.
+ * @param {string[]} columns
+ * @param {Child[][]} rows
+ * @param {string} [nothing]
+ */
 export function table(columns, rows, nothing = 'Nothing to show.') {
   if (!rows.length) return empty(nothing);
   const numeric = columns.map((title) => (title.startsWith('#') ? 'number' : null));
@@ -127,30 +178,43 @@ export function table(columns, rows, nothing = 'Nothing to show.') {
 export class Pager {
   /** The filters that `tokens` belong to. */
   key = '';
+  /** @type {string[]} */
   tokens = [];
   isLong = false;
 
   /**
-   * Load the current page of `path`, whose items are in `field`. A filter can leave pages empty, so skip some of those.
+   * Load the current page. A filter can leave pages empty, so skip some of those.
+   * @template {{ next_token?: string }} List
+   * @param {(query: URLSearchParams) => Promise<List>} read
+   * @param {(page: List) => unknown[]} itemsOf
+   * @param {Record<string, string>} [filters]
    */
-  async load(path, field, filters = {}) {
+  async load(read, itemsOf, filters = {}) {
     const key = JSON.stringify(filters);
     if (key !== this.key) [this.key, this.tokens] = [key, []];
-    let page = { next_token: this.tokens.at(-1) ?? '' };
-    for (let read = 0; read < EMPTY_PAGES_MAX && 'next_token' in page && !page[field]?.length; read++) {
-      const query = new URLSearchParams({ limit: String(ROWS_MAX), next_token: page.next_token, ...filters });
-      page = await api(`${path}?${query}`);
+    /** @param {string} token */
+    const readFrom = (token) => read(new URLSearchParams({ limit: String(ROWS_MAX), next_token: token, ...filters }));
+    let page = await readFrom(this.tokens.at(-1) ?? '');
+    for (let count = 1; count < EMPTY_PAGES_MAX && page.next_token && !itemsOf(page).length; count++) {
+      page = await readFrom(page.next_token);
     }
-    this.isLong ||= 'next_token' in page;
+    this.isLong ||= Boolean(page.next_token);
     return page;
   }
 
-  /** The title of a card with `count` items of `page`. */
+  /**
+   * The title of a card with `count` items of `page`.
+   * @param {{ next_token?: string }} page
+   * @param {number} count
+   * @param {string} noun
+   */
   title(page, count, noun) {
     return plural(count, noun) + (page.next_token || this.tokens.length ? ` on page ${this.tokens.length + 1}` : '');
   }
 
-  buttons({ next_token: next }) {
+  /** @param {{ next_token?: string }} page */
+  buttons({ next_token: next = '' }) {
+    /** @param {string[]} tokens */
     const go = (tokens) => {
       this.tokens = tokens;
       dispatchEvent(new Event('refresh'));
@@ -164,10 +228,16 @@ export class Pager {
   }
 }
 
+/** @param {Record<string, Child>} pairs */
 export function facts(pairs) {
   return h('dl.facts', Object.entries(pairs).map(([name, value]) => h('div', h('dt', name), h('dd', value ?? '–'))));
 }
 
+/**
+ * @param {number} used
+ * @param {number} total
+ * @param {(amount: number) => string} format
+ */
 export function meter(used, total, format) {
   return h(
     'span.meter',
@@ -176,48 +246,55 @@ export function meter(used, total, format) {
   );
 }
 
+/**
+ * @param {string} label
+ * @param {Child} control
+ * @param {Child} [help]
+ */
 export const field = (label, control, help) => h('label.field', h('span', label), control, help && h('small', help));
 
+/**
+ * @param {string} text
+ * @param {string} [kind]
+ */
 export function toast(text, kind = 'good') {
   const node = document.createElement('div');
   patch(node, h('p.toast', { class: kind }, text));
-  document.getElementById('toasts').append(node);
+  present(document.getElementById('toasts')).append(node);
   setTimeout(() => node.remove(), kind === 'bad' ? 9000 : 3000);
-}
-
-/** POST, then ask the page to refresh. */
-export async function post(path, body = {}) {
-  try {
-    return await api(path, body);
-  } finally {
-    dispatchEvent(new Event('refresh'));
-  }
 }
 
 export const redraw = () => dispatchEvent(new Event('redraw'));
 
-/** Run `action` for a control, unless it is already busy. The control stays enabled, so that it keeps the focus. */
+/**
+ * Run `action` for a control, unless it is already busy. The control stays enabled, so that it keeps the focus.
+ * @param {Element} control
+ * @param {() => unknown} action
+ * @param {(error: Failure) => void} onError
+ */
 async function busy(control, action, onError) {
   if (control.ariaBusy === 'true') return;
   control.ariaBusy = 'true';
   try {
     await action();
   } catch (error) {
-    onError(error);
+    onError(asFailure(error));
   } finally {
     control.ariaBusy = null;
   }
 }
 
+/** @param {Failure} error */
 const report = (error) => toast(capital(error.message) + (error.hint ? ` Hint: ${error.hint}` : ''), 'bad');
 
 /**
  * A button. If `unless` is a reason, the button shows it instead of acting.
  * @param {string} label
  * @param {() => unknown} action
- * @param {{ kind?: string | false, unless?: string | false, [attribute: string]: unknown }} [options]
+ * @param {ButtonOptions} [options]
  */
 export function button(label, action, { kind, unless, ...props } = {}) {
+  /** @param {MouseEvent & { currentTarget: HTMLButtonElement }} event */
   const onclick = (event) => (unless ? toast(unless, 'warn') : busy(event.currentTarget, action, report));
   return h('button', {
     type: 'button',
@@ -232,20 +309,29 @@ export function button(label, action, { kind, unless, ...props } = {}) {
 /**
  * Open a modal form. `body(values)` describes its fields and is called again when one changes.
  * `submit(values)` closes the form if it succeeds; its error is shown in the form.
+ * @param {string} title
+ * @param {(values: FormValues) => Child} body
+ * @param {string} [verb]
+ * @param {(values: FormValues) => unknown} [submit]
  */
 export function dialog(title, body, verb, submit) {
-  const node = document.querySelector('dialog');
-  const values = () => Object.fromEntries(new FormData(node.querySelector('form') ?? undefined));
+  const node = present(document.querySelector('dialog'));
+  const values = () => {
+    const fields = [...new FormData(node.querySelector('form') ?? undefined)];
+    return Object.fromEntries(fields.map(([name, value]) => [name, String(value)]));
+  };
+  /** @param {SubmitEvent & { target: HTMLFormElement }} event */
   const onsubmit = (event) => {
     event.preventDefault();
     // The user may close the form, or open another, before the response arrives.
     const isOpen = () => node.open && event.target.isConnected;
     const send = async () => {
-      await submit(values());
+      await submit?.(values());
       if (isOpen()) node.close();
     };
-    busy(node.querySelector('[type=submit]'), send, (error) => (isOpen() ? draw(error) : report(error)));
+    busy(present(node.querySelector('[type=submit]')), send, (error) => (isOpen() ? draw(error) : report(error)));
   };
+  /** @param {Failure} [error] */
   function draw(error) {
     // Pressing the submit button ends an edit. Removing the error then would move the button away from the click.
     patch(

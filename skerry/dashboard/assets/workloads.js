@@ -5,7 +5,7 @@ import { api } from './api.js';
 import { h } from '../../../chaos/report/picture/dom.js';
 import { workloadFaults } from './faults.js';
 import { shortName } from '../../../chaos/report/picture/shapes.js';
-import { nodeState } from './topology.js';
+import { nodeState, withLiveState } from './topology.js';
 import {
   amount,
   applicationLink,
@@ -29,6 +29,9 @@ import {
   table,
 } from './widgets.js';
 
+/** @import { Page } from './main.js' */
+/** @import { Edit } from './widgets.js' */
+
 const DECISIONS_SHOWN = 8;
 const NAMES_SHOWN = 5;
 const JOB_STATES = [
@@ -44,20 +47,40 @@ const JOB_STATES = [
   'stopping',
 ];
 
+/** @param {Pick<Api.NodeView, 'allocated' | 'offered'>} node */
 export const cpuMeter = (node) => meter(node.allocated.cpu_millicores, node.offered.cpu_millicores, cpu);
+/** @param {Pick<Api.NodeView, 'allocated' | 'offered'>} node */
 export const memoryMeter = (node) => meter(node.allocated.memory_bytes, node.offered.memory_bytes, memory);
+/** @param {Api.JobSummary} job */
 export const readyMeter = (job) =>
   job.kind === 'batch'
     ? h('span', meter(job.counts.complete, job.replicas, String), ' done')
     : meter(job.counts.ready, job.replicas, String);
-/** @param {Api.DashboardState} state */
+
+/**
+ * @param {string} state
+ * @param {boolean | undefined} provisional
+ */
 export const marked = (state, provisional) => h('span', badge(state), provisional && [' ', badge('provisional')]);
+/** @param {Api.Attempt} allocation */
 export const driver = (allocation) => allocation.driver ?? (allocation.node ? 'process' : null);
+
+/**
+ * @param {string[]} names
+ * @param {number} [total]
+ */
 const some = (names, total = names.length) =>
   names.slice(0, NAMES_SHOWN).join(', ') + (total > NAMES_SHOWN ? ` and ${amount(total - NAMES_SHOWN)} more` : '') ||
   null;
+
+/**
+ * @param {string} href
+ * @param {string} parent
+ * @param {string} name
+ */
 export const crumb = (href, parent, name) => [h('a', { href }, parent), h('span.soft', ' / '), name];
 
+/** @param {Api.Exit | null | undefined} exit */
 export function exitText(exit) {
   if (!exit) return null;
   if (exit.detail) return `${exit.reason}: ${exit.detail}`;
@@ -65,6 +88,7 @@ export function exitText(exit) {
   return `${exit.signal ? `signal ${exit.signal}` : `code ${exit.code}`} (${exit.reason})`;
 }
 
+/** @param {Api.PoolSummary} summary */
 function rebalancing({ pool, rebalance, last_round: last }) {
   if (!rebalance.strategies.length) return null;
   const trigger = rebalance.automatic ? '' : ', on request';
@@ -86,12 +110,15 @@ function rebalancing({ pool, rebalance, last_round: last }) {
   );
 }
 
+/** @param {Api.SiteSummary[]} sites */
 function siteTable(sites) {
   if (!sites.length) return null;
+  /** @param {Api.SiteSummary} site */
   const carbon = (site) =>
     site.grams_per_kwh === null
       ? (site.measured_ms || site.forecast_until_ms ? 'stale' : null)
       : `${Math.round(site.grams_per_kwh)} g CO2/kWh`;
+  /** @param {Api.SiteSummary} site */
   const nearest = (site) =>
     some(Object.entries(site.latency_ms).sort((a, b) => a[1] - b[1]).map(([region, ms]) => `${region} ${ms} ms`));
   return card(
@@ -104,6 +131,7 @@ function siteTable(sites) {
   );
 }
 
+/** @param {Api.SchedulerResponse} scheduler */
 function learnedPolicy({ learned, profile }) {
   if (!learned) return null;
   const summary = `${learned.mode}; decides every ${learned.interval_seconds} s; the profile is ${profile}`;
@@ -127,9 +155,13 @@ function learnedPolicy({ learned, profile }) {
 const nodePager = new Pager();
 let nodePrefix = '';
 
-/** @param {Api.DashboardState} state */
+/**
+ * @param {Api.DashboardState} state
+ * @param {Api.NodeList | null} page
+ */
 function nodesCard(state, page) {
   const nodes = page?.nodes ?? state.nodes;
+  /** @param {Edit} event */
   const oninput = (event) => {
     nodePrefix = event.target.value.trim();
     dispatchEvent(new Event('refresh'));
@@ -153,7 +185,7 @@ function nodesCard(state, page) {
       ['Node', 'State', 'Pool', 'CPU', 'Memory', '#Allocations', 'Session with', 'Shard owner'],
       nodes.map((node) => [
         nodeLink(node.id),
-        badge(nodeState(node)),
+        badge(nodeState(withLiveState(state, node))),
         node.pool,
         cpuMeter(node),
         memoryMeter(node),
@@ -166,31 +198,40 @@ function nodesCard(state, page) {
   );
 }
 
-/** @type {import('./main.js').Page} */
+/**
+ * The state has all nodes of a small cluster, as seen from both sides of a partition.
+ * @param {Api.DashboardState | null} state
+ */
+async function readNodes(state) {
+  const isLarge = (state ?? await api('state')).status?.next_token;
+  const [page, { pools }, { sites }, scheduler] = await Promise.all([
+    isLarge ? nodePager.load((query) => api(`nodes?${query}`), ({ nodes }) => nodes, { prefix: nodePrefix }) : null,
+    api('pools').catch(() => ({ pools: [] })),
+    api('sites').catch(() => ({ sites: [] })),
+    api('scheduler').catch(() => null),
+  ]);
+  return { page, pools, sites, scheduler };
+}
+
+/** @type {Page<Awaited<ReturnType<typeof readNodes>>>} */
 export const nodesPage = {
-  /** The state has all nodes of a small cluster, as seen from both sides of a partition. */
-  async load(_id, _before, state) {
-    const isLarge = (state ?? await api('state')).status?.next_token;
-    const [page, { pools = [] }, { sites = [] }, scheduler] = await Promise.all([
-      isLarge && nodePager.load('nodes', 'nodes', { prefix: nodePrefix }),
-      ...['pools', 'sites', 'scheduler'].map((path) => api(path).catch(() => ({}))),
-    ]);
-    return { page, pools, sites, scheduler };
-  },
-  size: ({ page }) => page?.nodes.length,
+  load: (_id, _before, state) => readNodes(state),
+  size: ({ page }) => page?.nodes.length ?? 0,
   view: (state, { page, pools, sites, scheduler }) => [
     heading('Nodes', 'Machines that run workloads, with the resources allocated on each.'),
     staleNotice(state),
     nodesCard(state, page),
     siteTable(sites),
     ...pools.map(rebalancing),
-    learnedPolicy(scheduler),
+    scheduler && learnedPolicy(scheduler),
   ],
 };
 
-export const isLate = (job) => ['at-risk', 'missed'].includes(job.deadline?.state);
+/** @param {Api.JobSummary} job */
+export const isLate = (job) => ['at-risk', 'missed'].includes(job.deadline?.state ?? '');
 
-export function deadlineBadge({ deadline: { state, summary } }) {
+/** @param {Api.DeadlineForecast} deadline */
+export function deadlineBadge({ state, summary }) {
   const tone = { 'on-track': 'good', met: 'good', 'at-risk': 'warn', missed: 'bad' }[state];
   return h('span.badge', { class: tone, title: summary }, `deadline ${state.replace('-', ' ')}`);
 }
@@ -199,7 +240,10 @@ const jobPager = new Pager();
 let filter = '';
 let showsLoad = false;
 
-/** A list of several pages has to be filtered by the replica, which can match only a state or the start of an ID. */
+/**
+ * A list of several pages has to be filtered by the replica, which can match only a state or the start of an ID.
+ * @returns {Record<string, string>}
+ */
 function jobFilters() {
   if (!jobPager.isLong || !filter) return {};
   return JOB_STATES.includes(filter)
@@ -207,9 +251,13 @@ function jobFilters() {
     : { prefix: filter.includes('/') ? filter : `default/${filter}` };
 }
 
-/** The applications to which these jobs belong. */
+/**
+ * The applications to which these jobs belong.
+ * @param {Api.JobSummary[]} jobs
+ */
 function applicationsCard(jobs) {
-  const ids = [...new Set(jobs.map((job) => job.application).filter(Boolean))];
+  const ids = [...new Set(jobs.flatMap((job) => job.application || []))];
+  /** @param {string} id */
   const names = (id) => jobs.filter((job) => job.application === id).map((job) => shortName(job.job));
   return ids.length > 0 &&
     card(
@@ -219,7 +267,7 @@ function applicationsCard(jobs) {
     );
 }
 
-/** @type {import('./main.js').Page} */
+/** @type {Page<Api.Application & { id: string }>} */
 export const applicationPage = {
   load: async (id) => ({ id, ...await api(`applications/${id}`) }),
   size: ({ jobs }) => Object.keys(jobs).length,
@@ -242,9 +290,10 @@ export const applicationPage = {
   ],
 };
 
-/** @type {import('./main.js').Page} */
+/** @type {Page<Api.JobsPage>} */
 export const jobsPage = {
-  load: () => jobPager.load('jobs', 'jobs', { ...jobFilters(), load: showsLoad }),
+  load: () =>
+    jobPager.load((query) => api(`jobs?${query}`), ({ jobs }) => jobs, { ...jobFilters(), load: String(showsLoad) }),
   size: ({ jobs }) => jobs.length,
   view(state, page) {
     const { jobs } = page;
@@ -254,11 +303,13 @@ export const jobsPage = {
     const shown = jobs.filter((job) => `${job.job} ${job.state}`.includes(filter)).sort((a, b) =>
       Number(ENDED.includes(a.state)) - Number(ENDED.includes(b.state)) || Number(!a.replicas) - Number(!b.replicas)
     );
+    /** @param {Edit} event */
     const oninput = (event) => {
       filter = event.target.value;
       redraw();
       if (jobPager.isLong) dispatchEvent(new Event('refresh'));
     };
+    /** @param {Edit} event */
     const onchange = (event) => {
       showsLoad = event.target.checked;
       dispatchEvent(new Event('refresh'));
@@ -312,7 +363,7 @@ export const jobsPage = {
           ['Job', 'State', 'Kind', 'Ready', '#Pending', '#Failures', '#Version', ''],
           shown.map((job) => [
             jobLink(job.job),
-            h('span', badge(job.state), ' ', isLate(job) && deadlineBadge(job)),
+            h('span', badge(job.state), ' ', job.deadline && isLate(job) && deadlineBadge(job.deadline)),
             job.kind,
             readyMeter(job),
             job.counts.waiting,

@@ -1,4 +1,4 @@
-"""The TypeScript declarations against which the dashboard's JavaScript is checked."""
+"""The TypeScript declarations against which the JavaScript is checked."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from typing import Literal
 
 import msgspec
 
+from chaos.report.picture import state
 from tools.lint_javascript import declarations
 
 
@@ -20,7 +21,7 @@ class Network(msgspec.Struct):
 
 
 def test_nested_structs_are_declared_once_with_the_names_of_their_json() -> None:
-    assert [line.strip() for line in declarations(Network).splitlines()] == [
+    assert [line.strip() for line in declarations("Api", [Network]).splitlines()] == [
         "declare namespace Api {",
         "interface Network {",
         '"links": Array<Link>;',
@@ -32,3 +33,26 @@ def test_nested_structs_are_declared_once_with_the_names_of_their_json() -> None
         "}",
         "}",
     ]
+
+
+class Sparse(msgspec.Struct, omit_defaults=True):
+    required: tuple[int, str]
+    site: str | None = None
+    next_run_ms: int | msgspec.UnsetType | None = msgspec.UNSET
+    details: object = 0
+
+
+def test_fields_that_the_json_may_lack_are_optional() -> None:
+    assert [line.strip() for line in declarations("Api", [Sparse]).splitlines()[2:-2]] == [
+        '"required": [number, string];',
+        '"site"?: string;',
+        '"next_run_ms"?: number | null;',
+        '"details"?: unknown;',
+    ]
+
+
+def test_structs_with_the_same_name_are_not_merged() -> None:
+    declared = declarations("Api", [Network, state.Network])
+
+    assert "interface Network {" in declared
+    assert "interface StateNetwork {" in declared

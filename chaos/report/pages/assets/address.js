@@ -14,6 +14,7 @@ const SAVE_PAUSE_MS = 150;
  * @param {Pick<Timeline, 'runs' | 'run' | 'view' | 'state' | 'follow'>} timeline
  */
 export function fragmentOf({ runs, run, view, state, follow }) {
+  /** @param {number} us */
   const seconds = (us) => run.clock.toSeconds(us).toFixed(6);
   const parts = [`t=${seconds(view.first)}`, `w=${(view.duration / 1e6).toFixed(6)}`];
   if (state.picked >= 0) parts.push(`ev=${encodeURIComponent(run.ref(state.picked))}`);
@@ -41,11 +42,13 @@ function playbackFragment({ runs, run, playback, follow }) {
 
 /**
  * Parse a fragment. Times become microseconds on the axis, and a missing or malformed number becomes NaN.
+ * @param {string} fragment
  * @param {Clock} clock
  */
 export function parseFragment(fragment, clock) {
   // A plus sign is part of a ref or a query, and not an encoded space.
   const parameters = new URLSearchParams(fragment.slice(1).replaceAll('+', '%2B'));
+  /** @param {string} name */
   const number = (name) => Number(parameters.get(name) ?? NaN);
   return {
     first: clock.fromSeconds(number('t')),
@@ -53,7 +56,7 @@ export function parseFragment(fragment, clock) {
     cursor: clock.fromSeconds(number('at')),
     moment: Math.round(clock.fromSeconds(number('play'))),
     follow: parameters.get('follow'),
-    packet: Number.parseInt(parameters.get('packet'), 10),
+    packet: Number.parseInt(parameters.get('packet') ?? '', 10),
     ref: parameters.get('ev'),
     query: parameters.get('q'),
     panel: parameters.get('panel'),
@@ -65,6 +68,7 @@ export function parseFragment(fragment, clock) {
 
 export class Address {
   #lastHash = location.hash;
+  /** @type {ReturnType<typeof setTimeout> | undefined} */
   #saveTimer;
   /** The part of the page that the reader has used last: `timeline` or `playback`. */
   #part = 'timeline';
@@ -78,7 +82,10 @@ export class Address {
     window.addEventListener('hashchange', changed, { signal: timeline.signal });
   }
 
-  /** Save once the view has stopped moving. Browsers limit how often a page may change its history. */
+  /**
+   * Save once the view has stopped moving. Browsers limit how often a page may change its history.
+   * @param {string} part
+   */
   saveSoon(part) {
     this.#part = part;
     clearTimeout(this.#saveTimer);
@@ -97,7 +104,10 @@ export class Address {
     this.#lastHash = location.hash;
   }
 
-  /** Copy the URL of the current view, or else show it in place of the button. */
+  /**
+   * Copy the URL of the current view, or else show it in place of the button.
+   * @param {HTMLElement} button
+   */
   async share(button) {
     this.#save();
     try {
@@ -136,9 +146,10 @@ export class Address {
     }
 
     const e = wanted.ref ? run.find(wanted.ref) : -1;
-    const hasPacket = wanted.packet >= 0 && wanted.packet < run.traffic?.sent.length;
+    const { traffic } = run;
+    const hasPacket = traffic && wanted.packet >= 0 && wanted.packet < traffic.sent.length;
     if (e >= 0) selection.pick(e);
-    else if (hasPacket) selection.pickPacket(run.traffic.packet(wanted.packet));
+    else if (hasPacket) selection.pickPacket(traffic.packet(wanted.packet));
     else if (Number.isFinite(wanted.cursor)) selection.point(wanted.cursor);
 
     if (location.hash) $('timeline').scrollIntoView();
@@ -147,7 +158,7 @@ export class Address {
     else if (timeline.follow.life) timeline.follow.reveal();
 
     if (wanted.panel === 'none') panel.setVisible(false);
-    else if (TABS.includes(wanted.panel)) panel.open(wanted.panel);
+    else if (wanted.panel && TABS.includes(wanted.panel)) panel.open(wanted.panel);
     timeline.measure();
   }
 }

@@ -2,7 +2,19 @@
 // Each replica or agent counts as one sequential process. Messages and requests order events across processes.
 // Clients and the proxy are not sequential: each of their requests and faults is independent.
 
+import { present } from '../../picture/present.js';
+
 /** @import { Run } from './data.js' */
+
+/**
+ * The events on one side of an event.
+ * @typedef {object} Cone
+ * @property {Uint8Array} member 1 for each event in the cone.
+ * @property {number} size
+ * @property {(number | null)[]} edge For each lane, the time to which the cone reaches.
+ */
+/** @typedef {{ event: number, isLife: boolean, past: Cone, future: Cone }} Cones */
+/** @typedef {Map<number, number[]>} Edges */
 
 export class Causes {
   /** @param {Run} run */
@@ -15,7 +27,9 @@ export class Causes {
       });
     }
     this.chained = run.lanes.map((lane) => lane.kind !== 'client' && lane.kind !== 'proxy');
+    /** @type {Edges} */
     this.before = new Map();
+    /** @type {Edges} */
     this.after = new Map();
     const { messages } = run;
     for (let m = 0; m < messages.count; m++) {
@@ -24,6 +38,10 @@ export class Causes {
     this.#joinOperations();
   }
 
+  /**
+   * @param {number} cause
+   * @param {number} effect
+   */
   #join(cause, effect) {
     push(this.after, cause, effect);
     push(this.before, effect, cause);
@@ -33,31 +51,42 @@ export class Causes {
   #joinOperations() {
     const { run } = this;
     const kind = run.kinds.indexOf('op');
+    /** @type {Map<unknown, number>} */
     const asked = new Map();
+    /** @type {Map<unknown, number>} */
     const told = new Map();
     for (let e = 0; kind >= 0 && e < run.count; e++) {
       if (run.kind[e] !== kind) continue;
       const id = run.field(e, 'id');
       const calls = run.lanes[run.lane[e]].kind === 'client';
       const opens = run.field(e, 'ph') === 'invoke';
+      const [request, response] = [asked.get(id), told.get(id)];
       if (calls && opens) asked.set(id, e);
-      else if (!calls && opens && asked.has(id)) this.#join(asked.get(id), e);
+      else if (!calls && opens && request !== undefined) this.#join(request, e);
       else if (!calls && !opens) told.set(id, e);
       else if (calls) {
-        if (asked.has(id)) this.#join(asked.get(id), e);
-        if (told.has(id) && run.field(told.get(id), 'ph') === run.field(e, 'ph')) this.#join(told.get(id), e);
+        if (request !== undefined) this.#join(request, e);
+        if (response !== undefined && run.field(response, 'ph') === run.field(e, 'ph')) this.#join(response, e);
       }
     }
   }
 
-  /** Return the past and future cones of an event: their members, sizes and extent on each lane. */
+  /**
+   * Return the past and future cones of an event: their members, sizes and extent on each lane.
+   * @param {number} e
+   * @returns {Cones}
+   */
   of(e) {
     const past = this.#spread(e, -1, this.before);
     const future = this.#spread(e, 1, this.after);
     return { event: e, isLife: false, past, future };
   }
 
-  /** Return cones that contain only these events. */
+  /**
+   * Return cones that contain only these events.
+   * @param {Iterable<number>} events
+   * @returns {Cones}
+   */
   only(events) {
     const member = new Uint8Array(this.run.count);
     for (const e of events) member[e] = 1;
@@ -65,6 +94,11 @@ export class Causes {
     return { event: -1, isLife: true, past: { member, size: 0, edge }, future: { member, size: 0, edge } };
   }
 
+  /**
+   * @param {number} e
+   * @param {number} step
+   * @param {Edges} edges
+   */
   #spread(e, step, edges) {
     const { run } = this;
     const member = new Uint8Array(run.count);
@@ -72,7 +106,7 @@ export class Causes {
     const waiting = [e];
     let size = 0;
     while (waiting.length) {
-      const from = waiting.pop();
+      const from = present(waiting.pop());
       const lane = run.lane[from];
       const list = run.ofLane[lane];
       for (let p = this.position[from]; p >= 0 && p < list.length && !member[list[p]]; p += step) {
@@ -91,6 +125,11 @@ export class Causes {
   }
 }
 
+/**
+ * @param {Edges} map
+ * @param {number} key
+ * @param {number} value
+ */
 function push(map, key, value) {
   const list = map.get(key);
   if (list) list.push(value);

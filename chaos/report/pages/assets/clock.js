@@ -20,7 +20,13 @@ export class Clock {
     return seconds * 1e6 + this.zero;
   }
 
-  /** Return ticks at round times, at least `gap` pixels apart. `scale` is in microseconds per pixel. */
+  /**
+   * Return ticks at round times, at least `gap` pixels apart. `scale` is in microseconds per pixel.
+   * @param {number} first
+   * @param {number} last
+   * @param {number} scale
+   * @param {number} gap
+   */
   ticks(first, last, scale, gap) {
     const step = STEPS.find((candidate) => candidate / scale >= gap) ?? 86400e6 * Math.ceil((gap * scale) / 86400e6);
     const start = this.zero + Math.ceil((Math.max(first, 0) - this.zero) / step) * step;
@@ -29,7 +35,11 @@ export class Clock {
     return { step, at };
   }
 
-  /** Format a time with the precision that `step` needs. */
+  /**
+   * Format a time with the precision that `step` needs.
+   * @param {number} us
+   * @param {number} [step]
+   */
   format(us, step = 1000) {
     const digits = [1e6, 1e5, 1e4, 1e3, 100, 10].filter((unit) => step < unit).length;
     const exact = this.toSeconds(us);
@@ -40,7 +50,10 @@ export class Clock {
     return hours ? `${hours}:${minutes.padStart(5, '0')}` : `${minutes} min`;
   }
 
-  /** Format a time in seconds. It is cut off after the millisecond, as in the story. */
+  /**
+   * Format a time in seconds. It is cut off after the millisecond, as in the story.
+   * @param {number} us
+   */
   milliseconds(us) {
     return (Math.floor((us - this.zero) / 1000) / 1000).toFixed(3);
   }

@@ -1,6 +1,9 @@
 // Decode the lists of values that chaos/report/pages/columns.py encodes.
 
-/** Return running sums, which undoes delta encoding. */
+/**
+ * Return running sums, which undoes delta encoding.
+ * @param {number[]} list
+ */
 export function sums(list) {
   const found = new Float64Array(list.length);
   let total = 0;
@@ -8,11 +11,16 @@ export function sums(list) {
   return found;
 }
 
-/** Return a function that gives the value in a row of an encoded column. */
+/**
+ * Return a function that gives the value in a row of an encoded column.
+ * @param {Report.Column} raw
+ * @returns {(row: number) => unknown}
+ */
 export function readColumn(raw) {
-  if (raw.d) {
-    const values = sums(raw.d);
+  const { d: deltas, v: distinct, c: codes = [], r: plain = [] } = raw;
+  if (deltas) {
+    const values = sums(deltas);
     return (row) => values[row];
   }
-  return raw.v ? (row) => raw.v[raw.c[row]] : (row) => raw.r[row];
+  return distinct ? (row) => distinct[codes[row]] : (row) => plain[row];
 }

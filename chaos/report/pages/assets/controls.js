@@ -8,6 +8,7 @@ import { followReportClick } from './report_links.js';
 /** @param {Timeline} timeline */
 export function connectControls(timeline) {
   const { runs, run, view, panel, selection, navigation } = timeline;
+  /** @param {number} factor */
   const zoom = (factor) => {
     view.zoom(factor);
     timeline.moved();
@@ -30,7 +31,7 @@ export function connectControls(timeline) {
   $('affected').hidden = !run.affected.length;
   $('affected-previous').onclick = () => selection.pickAffected(-1);
   $('affected-next').onclick = () => selection.pickAffected(1);
-  $('violation').hidden = !runs.at(-1).violation && !run.claims.length;
+  $('violation').hidden = !runs.at(-1)?.violation && !run.claims.length;
   $('violation').onclick = () => navigation.toViolation();
   $('to-timeline').onclick = () => navigation.toTimeline();
   $('to-report').onclick = () => navigation.toReport();
@@ -49,6 +50,11 @@ export function connectControls(timeline) {
  */
 export function shortcutsOf(timeline) {
   const { run, state, view, panel, search, selection, navigation } = timeline;
+
+  /**
+   * @param {number} direction
+   * @param {boolean} isShiftHeld
+   */
   const pan = (direction, isShiftHeld) => view.pan(direction * view.span * (isShiftHeld ? 0.8 : 0.12));
   return {
     '+': () => view.zoom(1 / 1.5),

@@ -7,16 +7,20 @@ import { plain } from './text.js';
 /**
  * Describe an event in one line.
  * @param {Run} run
+ * @param {number} e
  */
 export function describeEvent(run, e) {
   const subject = run.lanes[run.lane[e]].kind === 'faults' ? '' : `${run.node(e)} `;
   return `${subject}${eventWords(run, e)}`.slice(0, 300);
 }
 
-/** @param {Run} run */
+/**
+ * @param {Run} run
+ * @param {number} e
+ */
 function describeOperation(run, e) {
   const { operations } = run;
-  const b = run.operationOf?.get(e);
+  const b = run.operationOf.get(e);
   if (b === undefined) return 'operation';
   const [type, error] = ['type', 'error'].map((name) => plain(run.field(operations.last[b], name) ?? ''));
   const outcome = type === 'info' ? 'outcome unknown' : type;
@@ -24,31 +28,41 @@ function describeOperation(run, e) {
   return `${operations.label(b)}: ${outcome}${error && ` (${error})`}${affected}`;
 }
 
-/** @param {Run} run */
+/**
+ * @param {Run} run
+ * @param {number} e
+ */
 function describeProcess(run, e) {
   if (run.field(e, 'do') === 'start') return run.restarts.has(e) ? 'restarted' : 'started';
-  const { signal, code, reason } = run.field(e, 'exit') ?? {};
+  /** @type {{ signal?: unknown, code?: unknown, reason?: unknown }} */
+  const exit = run.field(e, 'exit') ?? {};
+  const { signal, code, reason } = exit;
   const how = signal ? `exited on signal ${plain(signal)}` : `exited with code ${plain(code ?? 'unknown')}`;
   if (reason === 'killed') return `${how}, because of a fault`;
   if (reason === 'stopped') return `${how}, because Skerry stopped it`;
   return !reason || reason === 'exited' || reason === 'signaled' ? how : `${how} (${plain(reason)})`;
 }
 
-/** @param {Run} run */
+/**
+ * @param {Run} run
+ * @param {number} e
+ */
 function describeMember(run, e) {
   const roles = [run.field(e, 'roles') ?? []].flat().map(plain).join(', ');
   const earlier = run.roles.label(run.roles.last.indexOf(e));
   const bar = run.roles.first.indexOf(e); // it knows whether a fault keeps a "starting" member down
   const state = bar < 0 ? plain(run.field(e, 'state')) : run.roles.what(bar);
   const lost = earlier ? `, no longer as ${earlier}` : '';
-  return `${run.restarts?.has(e) ? 'restarted, and ' : ''}was seen ${state}${roles ? ` as ${roles}` : lost}`;
+  return `${run.restarts.has(e) ? 'restarted, and ' : ''}was seen ${state}${roles ? ` as ${roles}` : lost}`;
 }
 
 /**
  * Describe an event without its lane's name.
  * @param {Run} run
+ * @param {number} e
  */
 export function eventWords(run, e) {
+  /** @param {string} name */
   const f = (name) => {
     const value = run.field(e, name);
     return value === undefined || value === null ? '' : plain(value);
@@ -63,6 +77,7 @@ export function eventWords(run, e) {
     commit: () => `commits ${f('first') === f('index') ? f('index') : `${f('first')}–${f('index')}`}`,
     apply: () => `applies ${f('first') === f('index') ? f('index') : `${f('first')}–${f('index')}`}`,
     op: () => {
+      /** @type {Record<string, string>} */
       const phases = {
         invoke: 'sent',
         ok: 'acknowledged',

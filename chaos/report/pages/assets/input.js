@@ -1,5 +1,6 @@
 // Translate pointer, wheel, touch and keyboard input into actions.
 
+import { present } from '../../picture/present.js';
 import { shortcutsOf } from './controls.js';
 import { $ } from './dom.js';
 import { showTooltip } from './status.js';
@@ -11,8 +12,17 @@ export function listen(timeline) {
   const { view, signal } = timeline;
   const [chart, overview] = [$('chart'), $('overview')];
   const shortcuts = shortcutsOf(timeline);
+
+  /**
+   * @template {keyof GlobalEventHandlersEventMap} Type
+   * @param {GlobalEventHandlers} target
+   * @param {Type} type
+   * @param {(event: GlobalEventHandlersEventMap[Type]) => void} handle
+   */
   const on = (target, type, handle) => target.addEventListener(type, handle, { signal, passive: false });
+  /** @type {Map<number, PointerEvent>} */
   const fingers = new Map();
+  /** @type {{ x: number, y: number, moved: boolean } | null} */
   let drag = null;
 
   on(chart, 'wheel', (wheel) => {
@@ -54,13 +64,18 @@ export function listen(timeline) {
     fingers.set(pointer.pointerId, pointer);
   });
 
+  /**
+   * @param {PointerEvent} pointer
+   * @param {PointerEvent} before
+   */
   function pinch(pointer, before) {
-    const other = [...fingers.values()].find((each) => each.pointerId !== pointer.pointerId);
+    const other = present([...fingers.values()].find((each) => each.pointerId !== pointer.pointerId));
     const [was, is] = [before, pointer].map((each) => Math.max(20, Math.abs(each.offsetX - other.offsetX)));
     view.zoom(was / is, (pointer.offsetX + other.offsetX) / 2);
     timeline.moved();
   }
 
+  /** @param {PointerEvent} pointer */
   const release = (pointer) => {
     fingers.delete(pointer.pointerId);
     if (drag && !drag.moved && pointer.type === 'pointerup') timeline.selection.click(pointer.offsetX, pointer.offsetY);
@@ -74,6 +89,7 @@ export function listen(timeline) {
   on(chart, 'pointerleave', () => showTooltip(timeline, -1, -1));
 
   let seeking = false;
+  /** @param {PointerEvent} pointer */
   const seek = (pointer) => {
     view.centre(timeline.overview.us(pointer.offsetX));
     timeline.moved();
@@ -95,15 +111,16 @@ export function listen(timeline) {
 
   on(document, 'keydown', (key) => {
     if (key.ctrlKey || key.metaKey || key.altKey) return;
-    const typing = key.target.type === 'search';
+    const { target } = key;
+    const typing = target instanceof HTMLInputElement && target.type === 'search';
     if (typing) {
       if (key.key === 'Escape') chart.focus();
       return;
     }
-    if ($('playback').contains(key.target)) {
+    if (target instanceof Element && $('playback').contains(target)) {
       // A button or a menu has its own use for some keys.
-      const isTaken = key.target.tagName === 'SELECT' ||
-        (key.key === ' ' && key.target.matches('button, [role=button]'));
+      const isTaken = target.tagName === 'SELECT' ||
+        (key.key === ' ' && target.matches('button, [role=button]'));
       if (isTaken) return;
       if (timeline.playback.shortcuts[key.key]) {
         key.preventDefault();
@@ -112,11 +129,11 @@ export function listen(timeline) {
       }
     }
     if (key.key === 'g') {
-      timeline.playback.open(key.target === chart ? timeline.state.cursor : undefined);
+      timeline.playback.open(target === chart ? timeline.state.cursor : undefined);
       return;
     }
     if (
-      key.target !== chart &&
+      target !== chart &&
       ['ArrowUp', 'ArrowDown', 'ArrowLeft', 'ArrowRight', 'Home', 'End', 'Enter', ' '].includes(key.key)
     ) return;
     if (!shortcuts[key.key]) return;

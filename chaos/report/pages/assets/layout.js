@@ -4,8 +4,12 @@
 
 const AXIS_HEIGHT = 24;
 const FAULT_STRIP_HEIGHT = 22; // a system under test has a lane for its faults instead
+/** @type {Record<string, number>} */
 const LANE_HEIGHT_MIN = { replica: 74, agent: 40, client: 26, proxy: 30, other: 26 };
-/** For a cluster whose replicas and agents would not fit otherwise. */
+/**
+ * For a cluster whose replicas and agents would not fit otherwise.
+ * @type {Record<string, number>}
+ */
 const COMPACT_HEIGHT = { replica: 52, agent: 32 };
 const ROW_MAX = 13;
 const LINK_ROW = 12;
@@ -22,8 +26,8 @@ export const STATE_HEIGHT = 14; // of the bar that shows the state of a member
  * @property {number} floor The bottom of the bars.
  * @property {number} rows The number of rows of bars.
  * @property {number} row The height of a row of bars.
- * @property {number} [links] The top of a member's links.
- * @property {number} [linkRow] The height of one link.
+ * @property {number} links The top of a member's links.
+ * @property {number} linkRow The height of one link.
  */
 
 export class Layout {
@@ -31,13 +35,27 @@ export class Layout {
   constructor(run) {
     this.run = run;
     /** @type {LaneBox[]} */
-    this.lanes = run.lanes.map(() => ({ top: 0, height: 0, line: 0, name: 0, row: 0, rows: 0, base: 0, floor: 0 }));
+    this.lanes = run.lanes.map(() => ({
+      top: 0,
+      height: 0,
+      line: 0,
+      name: 0,
+      row: 0,
+      rows: 0,
+      base: 0,
+      floor: 0,
+      links: 0,
+      linkRow: 0,
+    }));
     this.total = 0;
     /** The height of everything above the lanes, in pixels. */
     this.head = AXIS_HEIGHT + (run.system ? 0 : FAULT_STRIP_HEIGHT);
   }
 
-  /** Divide `height` pixels among the lanes. Lanes that do not fit can be scrolled to. */
+  /**
+   * Divide `height` pixels among the lanes. Lanes that do not fit can be scrolled to.
+   * @param {number} height
+   */
   fit(height) {
     const room = height - this.head - 8;
     if (this.run.system) {
@@ -46,6 +64,7 @@ export class Layout {
     }
     const { lanes } = this.run;
     let wanted = lanes.map((lane, l) => this.#wanted(lane.kind, this.rows(l)));
+    /** @param {number[]} heights */
     const sum = (heights) => heights.reduce((a, b) => a + b, 0);
     if (sum(wanted.filter((_, l) => lanes[l].kind in COMPACT_HEIGHT)) > room) {
       wanted = wanted.map((height, l) => COMPACT_HEIGHT[lanes[l].kind] ?? height);
@@ -71,7 +90,10 @@ export class Layout {
     this.total = top;
   }
 
-  /** Give each member room for its state, its operations and a row for each link. The links take any spare room. */
+  /**
+   * Give each member room for its state, its operations and a row for each link. The links take any spare room.
+   * @param {number} room
+   */
   #fitMembers(room) {
     const { lanes, traffic } = this.run;
     const parts = lanes.map(({ kind }, l) => {
@@ -100,6 +122,10 @@ export class Layout {
     this.total = top;
   }
 
+  /**
+   * @param {string} kind
+   * @param {number} rows
+   */
   #wanted(kind, rows) {
     return Math.max(
       LANE_HEIGHT_MIN[kind],
@@ -107,18 +133,25 @@ export class Layout {
     );
   }
 
+  /** @param {number} lane */
   rows(lane) {
     return Math.max(...this.run.barTables.map((bars) => bars.rows[lane] || 0));
   }
 
-  /** Divide each lane among the rows that are in view, so that fewer rows give taller bars. */
+  /**
+   * Divide each lane among the rows that are in view, so that fewer rows give taller bars.
+   * @param {number[]} used
+   */
   rowsFor(used) {
     this.lanes.forEach((box, l) => {
       box.row = Math.min(ROW_MAX, (box.floor - box.base) / Math.max(used[l], 1));
     });
   }
 
-  /** Return the lane at a screen y coordinate, or -1. */
+  /**
+   * Return the lane at a screen y coordinate, or -1.
+   * @param {number} y
+   */
   at(y) {
     return this.lanes.findIndex((box) => y >= box.top && y < box.top + box.height);
   }

@@ -1,5 +1,6 @@
 // The legend. Its entries for messages are buttons that hide or show them.
 
+import { present } from '../../picture/present.js';
 import { $, element } from './dom.js';
 import { affectedMark, assertionMark, FAULT_LANE_COLOURS, restartMark, SYSTEM_OP_COLOURS } from './paint_members.js';
 import { gapBox, PACKET_STYLES } from './paint_packets.js';
@@ -29,7 +30,8 @@ const WORKLOAD_ENDS = {
   lost: ['lost'],
 };
 
-/** @typedef {[text: string, paint: (g: CanvasRenderingContext2D) => void]} LegendEntry */
+/** @typedef {(g: CanvasRenderingContext2D) => void} Paint */
+/** @typedef {[text: string, paint: Paint]} LegendEntry */
 
 /** @param {Timeline} timeline */
 export function showLegend(timeline) {
@@ -64,23 +66,34 @@ export function showLegend(timeline) {
   $('legend').replaceChildren(...items);
 }
 
+/**
+ * @param {string} text
+ * @param {Paint} paint
+ * @param {boolean} on
+ * @param {() => void} act
+ */
 function toggle(text, paint, on, act) {
   const button = element('button', { type: 'button', 'aria-pressed': String(on) }, icon(paint), text);
   button.onclick = act;
   return button;
 }
 
+/** @param {Paint} paint */
 function icon(paint) {
   const canvas = element('canvas', { width: 40, height: 24, 'aria-hidden': 'true' });
   canvas.style.width = '20px';
   canvas.style.height = '12px';
-  const g = canvas.getContext('2d');
+  const g = present(canvas.getContext('2d'));
   g.scale(2, 2);
   paint(g);
   return canvas;
 }
 
-/** @param {CanvasRenderingContext2D} g */
+/**
+ * @param {CanvasRenderingContext2D} g
+ * @param {string} colour
+ * @param {number[]} [dash]
+ */
 function stroke(g, colour, dash = []) {
   g.strokeStyle = colour;
   g.lineWidth = 2;
@@ -114,12 +127,20 @@ function stubIcon(g) {
 /**
  * Return the legend entries that apply to this run.
  * @param {Run} run
+ * @returns {LegendEntry[]}
  */
 function legendEntries(run) {
+  /**
+   * @param {string} colour
+   * @param {number} y
+   * @param {number} height
+   * @returns {Paint}
+   */
   const box = (colour, y, height) => (g) => {
     g.fillStyle = colour;
     g.fillRect(0, y, 20, height);
   };
+  /** @param {string} kind */
   const has = (kind) => run.kinds.includes(kind);
   const found = run.system ? systemLegend(run) : [];
   if (run.roles.count && !run.system) found.push(['leader, colour = term', box(termColour(2), 1, 10)]);
@@ -212,6 +233,11 @@ function legendEntries(run) {
  */
 function systemLegend(run) {
   const { operations, traffic } = run;
+
+  /**
+   * @param {string} colour
+   * @returns {Paint}
+   */
   const box = (colour) => (g) => {
     g.fillStyle = colour;
     g.fillRect(7, 1, 6, 10);

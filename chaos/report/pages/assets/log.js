@@ -13,6 +13,21 @@ import { counted, plain } from './text.js';
 const LOG_ROW = 18; // pixels, as in page.css
 
 export class MergedLog {
+  height = -1;
+  /** @type {number[]} The events of all lines, in order. */
+  all = [];
+  /** @type {number[]} Those that match `words`. `x` has their times. */
+  lines = [];
+  x = new Float64Array();
+  /** @type {string[]} */
+  words = [];
+  /** @type {string[]} The searchable text of each event, once it has been needed. */
+  texts = [];
+  /** @type {Map<unknown, Set<string>>} The members that have had each address. */
+  owners = new Map();
+  /** @type {Map<number, HTMLElement>} The visible rows, by their position in `lines`. */
+  rows = new Map();
+
   /**
    * @param {Run} run
    * @param {Selection} selection
@@ -27,8 +42,6 @@ export class MergedLog {
     this.all = Array.from(run.x.keys()).filter((e) => run.name(e) !== 'operation').sort((a, b) =>
       run.x[a] - run.x[b] || a - b
     );
-    this.texts = [];
-    this.owners = new Map();
     for (const e of run.roles.first) {
       const address = run.field(e, 'address');
       this.owners.set(address, (this.owners.get(address) ?? new Set()).add(run.node(e)));
@@ -38,7 +51,11 @@ export class MergedLog {
     this.#filter();
   }
 
-  /** Scroll to the selected line, or else to the last line before the cursor. */
+  /**
+   * Scroll to the selected line, or else to the last line before the cursor.
+   * @param {number} cursor
+   * @param {number} picked
+   */
   follow(cursor, picked) {
     if (!this.run.system) return;
     const height = $('log-lines').clientHeight;
@@ -49,20 +66,28 @@ export class MergedLog {
     this.#reveal();
   }
 
+  /** @param {number} e */
   #text(e) {
     return this.run.name(e) === 'output'
       ? this.#withNames(plain(this.run.field(e, 'text') ?? ''))
       : eventWords(this.run, e);
   }
 
-  /** Put the member's name after each of its addresses, because programs log their peers by address. */
+  /**
+   * Put the member's name after each of its addresses, because programs log their peers by address.
+   * @param {string} text
+   */
   #withNames(text) {
-    return text.replace(/\b(\d{1,3}(?:\.\d{1,3}){3})(?::\d+)?\b/g, (whole, address) => (
-      this.owners.has(address) ? `${whole}‹${[...this.owners.get(address)].join(' or ')}›` : whole
-    ));
+    return text.replace(/\b(\d{1,3}(?:\.\d{1,3}){3})(?::\d+)?\b/g, (whole, address) => {
+      const owners = this.owners.get(address);
+      return owners ? `${whole}‹${[...owners].join(' or ')}›` : whole;
+    });
   }
 
-  /** Whether the event stands for lines that are missing. A search shows it, because those lines might have matched. */
+  /**
+   * Whether the event stands for lines that are missing. A search shows it, because those lines might have matched.
+   * @param {number} e
+   */
   #isOmission(e) {
     return this.run.field(e, 'stream') === 'skerry';
   }
@@ -71,6 +96,7 @@ export class MergedLog {
   #filter() {
     const { run, all } = this;
     this.words = $('log-find').value.toLowerCase().split(/\s+/).filter(Boolean);
+    /** @param {number} e */
     const searched = (e) => (this.texts[e] ??= `${run.node(e)} ${this.#text(e)}`.toLowerCase());
     this.lines = all.filter((e) => this.#isOmission(e) || this.words.every((word) => searched(e).includes(word)));
     this.x = Float64Array.from(this.lines, (e) => run.x[e]);
@@ -107,10 +133,11 @@ export class MergedLog {
       if (!this.rows.has(at)) {
         this.rows.set(at, $('log-rows').insertBefore(this.#row(at), this.rows.get(at + 1) ?? null));
       }
-      this.rows.get(at).setAttribute('aria-current', at === this.current);
+      this.rows.get(at)?.setAttribute('aria-current', String(at === this.current));
     }
   }
 
+  /** @param {number} at */
   #row(at) {
     const { run } = this;
     const e = this.lines[at];

@@ -9,8 +9,8 @@ async function open() {
   try {
     runs = (await unpack($('data').textContent)).map((raw) => new Run(raw));
   } catch (error) {
-    $('status').textContent =
-      `This page's data cannot be read: ${error.message}. It needs a browser from 2024 or later.`;
+    const reason = error instanceof Error ? error.message : error;
+    $('status').textContent = `This page's data cannot be read: ${reason}. It needs a browser from 2024 or later.`;
     throw error;
   }
   // The run of a system under test has two timelines on one axis: the system's, and then Skerry's own.

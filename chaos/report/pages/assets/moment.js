@@ -5,14 +5,21 @@ import { OBSERVED_STATES, TERMS } from './palette.js';
 import { lastUpTo } from './sorted.js';
 
 /** @import { Run } from './data.js' */
+/** @import { Content } from './dom.js' */
 /** @import { View } from './view.js' */
+
+/** @typedef {{ last: number, commit: number, terms: Report.LogTable['terms'][number] }} LogState */
 
 const LOG_COLUMNS = 10;
 const UPRIGHT_INDEX_MAX = 999; // a longer index is wider than its column, so page.css turns it sideways
 
+/** @type {Record<string, string>} */
+const ABSENCES = { ...OBSERVED_STATES, pause: 'paused' };
+
 /**
  * Control links have a replica at one end and no workload at the other. An agent of the kind "both" also stands for its
  * workloads.
+ * @param {...string} kinds
  */
 const isLink = (...kinds) => (kinds.includes('replica') ? !kinds.includes('workload') : !kinds.includes('agent'));
 
@@ -23,7 +30,10 @@ export class Moment {
     this.shown = -1;
   }
 
-  /** @param {View} view */
+  /**
+   * @param {number} us
+   * @param {View} view
+   */
   show(us, view) {
     $('cursor').valueAsNumber = Math.round(((us - view.first) / (view.last - view.first)) * Number($('cursor').max));
     if (us === this.shown) return;
@@ -34,7 +44,10 @@ export class Moment {
     $('logs').replaceChildren(this.#logs(us));
   }
 
-  /** Draw the allocations, the replicas, and the agents whose links are ever impaired. */
+  /**
+   * Draw the allocations, the replicas, and the agents whose links are ever impaired.
+   * @param {number} us
+   */
   #matrix(us) {
     const { network } = this.run;
     const lanes = network.members.map(([name, kind]) => ({ name, kind }));
@@ -42,6 +55,11 @@ export class Moment {
     if (members.length < 2) return '';
     const phase = network.phases[lastUpTo(network.x, us)] || { label: 'all links work', links: [] };
     const links = new Map(phase.links.map(([from, to, ...rest]) => [`${from} ${to}`, rest]));
+
+    /**
+     * @param {number} from
+     * @param {number} to
+     */
     const cell = (from, to) => {
       if (from === to || !isLink(lanes[from].kind, lanes[to].kind)) return element('td');
       const [cut, short, long] = links.get(`${from} ${to}`) || [false, '', 'works'];
@@ -55,6 +73,7 @@ export class Moment {
     ], members.map((from) => [[lanes[from].name], members.map((to) => cell(from, to))]));
   }
 
+  /** @param {number} us */
   #logs(us) {
     const states = this.run.logs.map((log) => {
       const at = lastUpTo(log.x, us);
@@ -67,6 +86,11 @@ export class Moment {
     });
     if (!states.length) return '';
     const columns = logColumns(states);
+
+    /**
+     * @param {LogState} state
+     * @param {number} index
+     */
     const cell = ({ last, commit, terms }, index) => {
       if (!index || index > last) return element('td');
       const term = terms.findLast(([first]) => first <= index)?.[1] ?? 0;
@@ -87,10 +111,14 @@ export class Moment {
         columns.map((index) => cell(state, index)),
       ]),
     );
-    logs.classList.toggle('long', columns.at(-1) > UPRIGHT_INDEX_MAX);
+    logs.classList.toggle('long', (columns.at(-1) ?? 0) > UPRIGHT_INDEX_MAX);
     return logs;
   }
 
+  /**
+   * @param {number} lane
+   * @param {number} us
+   */
   #role(lane, us) {
     const { roles, absences } = this.run;
     let text = '';
@@ -98,14 +126,18 @@ export class Moment {
       if (roles.lane[b] === lane) text = roles.number[b] ? `${roles.what(b)} ${roles.number[b]}` : roles.what(b);
     });
     absences.within(us, us + 0.5, (b) => {
-      if (absences.lane[b] === lane) text = { ...OBSERVED_STATES, pause: 'paused' }[absences.what(b)] ?? 'down';
+      if (absences.lane[b] === lane) text = ABSENCES[absences.what(b)] ?? 'down';
     });
     return text;
   }
 }
 
-/** Choose the indexes to show: those around the end and the commit index of each log. 0 stands for a gap. */
+/**
+ * Choose the indexes to show: those around the end and the commit index of each log. 0 stands for a gap.
+ * @param {LogState[]} states
+ */
 export function logColumns(states) {
+  /** @param {Set<number>} chosen */
   const withGaps = (chosen) =>
     [...chosen].sort((a, b) => a - b).flatMap((index, i, all) => (i && index > all[i - 1] + 1 ? [0, index] : [index]));
   const wanted = [
@@ -114,6 +146,7 @@ export function logColumns(states) {
     ...states.map((each) => Math.min(each.commit + 1, each.last)),
   ];
   for (let back = 1; back < LOG_COLUMNS; back++) wanted.push(...states.map((each) => each.last - back));
+  /** @type {Set<number>} */
   const chosen = new Set();
   for (const index of wanted) {
     if (index > 0 && withGaps(new Set(chosen).add(index)).length <= LOG_COLUMNS) chosen.add(index);
@@ -121,6 +154,12 @@ export function logColumns(states) {
   return withGaps(chosen);
 }
 
+/**
+ * @param {string} title
+ * @param {string} note
+ * @param {Content[]} head
+ * @param {[name: Content[], cells: Content[]][]} rows
+ */
 function table(title, note, head, rows) {
   return element(
     'table',

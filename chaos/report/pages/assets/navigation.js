@@ -4,6 +4,7 @@ import { $ } from './dom.js';
 import { PACKET_ARROWS_MAX } from './paint_packets.js';
 
 /** @import { Timeline } from './timeline.js' */
+/** @import { Packet } from './traffic.js' */
 
 export class Navigation {
   /** @param {Timeline} timeline */
@@ -21,7 +22,10 @@ export class Navigation {
     $('report').focus({ preventScroll: true });
   }
 
-  /** Scroll an event into view, without zooming. */
+  /**
+   * Scroll an event into view, without zooming.
+   * @param {number} e
+   */
   showEvent(e) {
     const { run, view } = this.timeline;
     const x = view.x(run.x[e]);
@@ -29,6 +33,7 @@ export class Navigation {
     this.#showLane(run.lane[e]);
   }
 
+  /** @param {number} lane */
   #showLane(lane) {
     const { view, layout } = this.timeline;
     const box = layout.lanes[lane];
@@ -36,7 +41,10 @@ export class Navigation {
     if (top < layout.head || top + box.height > view.height) view.scroll = box.top - layout.head - 20;
   }
 
-  /** Show the events that a sentence cites, with a margin around them. */
+  /**
+   * Show the events that a sentence cites, with a margin around them.
+   * @param {Report.StoryLine} sentence
+   */
   tell(sentence) {
     const { run, state, view, panel, selection } = this.timeline;
     const places = sentence.refs.map((e) => run.x[e]);
@@ -54,7 +62,11 @@ export class Navigation {
     this.timeline.moved();
   }
 
-  /** Open the timeline on a period of the run, with the cursor in its middle. */
+  /**
+   * Open the timeline on a period of the run, with the cursor in its middle.
+   * @param {number} from
+   * @param {number} to
+   */
   visit(from, to) {
     const { run, view, selection } = this.timeline;
     const width = Math.max((to - from) * 1.4, Math.min(run.end, 2e6));
@@ -63,6 +75,7 @@ export class Navigation {
     this.toTimeline();
   }
 
+  /** @param {number} e */
   visitEvent(e) {
     if (e < 0) return;
     const { run, view, selection } = this.timeline;
@@ -71,10 +84,14 @@ export class Navigation {
     selection.pick(e, true);
   }
 
-  /** Select a packet, and zoom in until there are few enough for arrows. */
+  /**
+   * Select a packet, and zoom in until there are few enough for arrows.
+   * @param {Packet} packet
+   */
   visitPacket(packet) {
     const { run, view, selection } = this.timeline;
-    const isCrowded = (width) => !run.traffic.within(packet.sent - width, packet.sent + width, PACKET_ARROWS_MAX);
+    /** @param {number} width */
+    const isCrowded = (width) => !run.traffic?.within(packet.sent - width, packet.sent + width, PACKET_ARROWS_MAX);
     let width = Math.min(view.duration, 1e6);
     while (width > 100 && isCrowded(width)) width /= 2;
     view.show(packet.sent - width / 2, width);
@@ -82,7 +99,10 @@ export class Navigation {
     selection.pickPacket(packet, packet.sent);
   }
 
-  /** Put the cursor on the moment of a violated claim, and show all operations that it affects. */
+  /**
+   * Put the cursor on the moment of a violated claim, and show all operations that it affects.
+   * @param {Report.ClaimMark} claim
+   */
   visitClaim(claim) {
     const { run: { roles }, view, selection } = this.timeline;
     const first = claim.since;
@@ -108,13 +128,14 @@ export class Navigation {
   /** Go to the first violated invariant, which is always in Skerry's own lanes. */
   toInvariant() {
     const { runs, run, state, panel } = this.timeline;
-    if (!runs.at(-1).violation) return;
+    const violation = runs.at(-1)?.violation;
+    if (!violation) return;
     if (run.system) {
       this.timeline.switchLanes().navigation.toInvariant();
       return;
     }
     panel.setVisible(true);
-    this.visitEvent(run.violation.event);
-    state.hits = run.violation.refs;
+    this.visitEvent(violation.event);
+    state.hits = violation.refs;
   }
 }

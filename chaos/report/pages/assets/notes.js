@@ -4,6 +4,7 @@ import { h } from '../../picture/dom.js';
 import { TERMS } from './palette.js';
 import { lastUpTo } from './sorted.js';
 
+/** @import { Child } from '../../picture/dom.js' */
 /** @import { Run } from './data.js' */
 
 const ENTRIES = 6;
@@ -19,15 +20,18 @@ const OUTCOMES = {
 /**
  * Return the `notes` of the picture at a time.
  * @param {Run} run
+ * @param {number} us
+ * @returns {(id: string) => Child[]}
  */
 export function notesAt(run, us) {
   const { operations, lanes } = run;
+  /** @type {Map<unknown, string[]>} */
   const outcomes = new Map();
   operations.within(us - RECENT_US, us, (b) => {
     const member = run.system ? lanes[operations.lane[b]].name : run.field(operations.first[b], 'replica');
     if (operations.end[b] > us) return;
     if (!outcomes.has(member)) outcomes.set(member, []);
-    outcomes.get(member).push(operations.what(b));
+    outcomes.get(member)?.push(operations.what(b));
   });
   return (id) => {
     const log = run.logs.find(({ lane }) => lanes[lane].name === id);
@@ -35,11 +39,20 @@ export function notesAt(run, us) {
   };
 }
 
-/** Draw the last entries of a log with their terms. A committed one is filled. */
+/**
+ * Draw the last entries of a log with their terms. A committed one is filled.
+ * @param {Run['logs'][number]} log
+ * @param {number} us
+ */
 function logEnd(log, us) {
   const at = Math.max(0, lastUpTo(log.x, us));
   const [last, commit, terms] = [log.last[at], log.commit[at], log.terms[log.version[at]]];
   const indexes = Array.from({ length: Math.min(ENTRIES, last) }, (_, n) => last - n);
+
+  /**
+   * @param {number} index
+   * @param {number} n
+   */
   function entry(index, n) {
     const term = terms.findLast(([first]) => first <= index)?.[1] ?? 0;
     const colour = term > 0 ? `c${(term - 1) % TERMS.length}` : 'soft';
@@ -54,6 +67,7 @@ function logEnd(log, us) {
   return [title, indexes.map(entry), h('text.index', { x: 31 }, last)];
 }
 
+/** @param {string[]} outcomes */
 function clients(outcomes) {
   const counts = Object.entries(OUTCOMES).map(([name, [tone, word]]) => {
     const count = outcomes.filter((outcome) => outcome === name).length;

@@ -1,5 +1,6 @@
 // The overview strip: leaders, faults, message volume and losses for the whole run, and the visible range.
 
+import { present } from '../../picture/present.js';
 import { BAD, FONT, INK, SOFT, termColour } from './palette.js';
 
 /** @import { Run } from './data.js' */
@@ -7,6 +8,13 @@ import { BAD, FONT, INK, SOFT, termColour } from './palette.js';
 /** @import { View } from './view.js' */
 
 export class Overview {
+  /** The size in CSS pixels, and the device pixels in one of those. `measure` sets them. */
+  width = 0;
+  height = 0;
+  ratio = 1;
+  /** @type {HTMLCanvasElement | null} The parts that do not depend on the view. */
+  picture = null;
+
   /**
    * @param {HTMLCanvasElement} canvas
    * @param {Run} run
@@ -18,8 +26,7 @@ export class Overview {
     this.run = run;
     this.view = view;
     this.state = state;
-    this.g = canvas.getContext('2d', { alpha: false });
-    this.picture = null;
+    this.g = present(canvas.getContext('2d', { alpha: false }));
   }
 
   measure() {
@@ -34,16 +41,18 @@ export class Overview {
     return true;
   }
 
+  /** @param {number} us */
   x(us) {
     return this.view.gutter + ((us / this.view.end) * (this.width - this.view.gutter - 12));
   }
+  /** @param {number} x */
   us(x) {
     return ((x - this.view.gutter) / (this.width - this.view.gutter - 12)) * this.view.end;
   }
 
   draw() {
     const { g } = this;
-    if (!this.picture) this.#paint();
+    this.picture ??= this.#paint();
     g.setTransform(1, 0, 0, 1, 0, 0);
     g.drawImage(this.picture, 0, 0);
     g.setTransform(this.ratio, 0, 0, this.ratio, 0, 0);
@@ -65,12 +74,12 @@ export class Overview {
     g.strokeRect(left, 1, Math.max(right - left, 3), this.height - 3);
   }
 
-  /** Draw the parts that do not depend on the view, once. */
+  /** Draw the parts that do not depend on the view on a new canvas. */
   #paint() {
-    this.picture = document.createElement('canvas');
-    this.picture.width = this.canvas.width;
-    this.picture.height = this.canvas.height;
-    const g = this.picture.getContext('2d', { alpha: false });
+    const picture = document.createElement('canvas');
+    picture.width = this.canvas.width;
+    picture.height = this.canvas.height;
+    const g = present(picture.getContext('2d', { alpha: false }));
     const { run, height } = this;
     g.setTransform(this.ratio, 0, 0, this.ratio, 0, 0);
     g.fillStyle = '#fff';
@@ -109,8 +118,10 @@ export class Overview {
     g.textBaseline = 'middle';
     g.fillText('traffic', 10, 12);
     if (!run.system || run.affected.length) g.fillText(run.system ? 'affected' : 'leader', 10, height - 9);
+    return picture;
   }
 
+  /** @param {CanvasRenderingContext2D} g */
   #traffic(g) {
     const { run, height } = this;
     const bins = new Uint32Array(Math.max(1, Math.ceil((this.width - this.view.gutter) / 2)));

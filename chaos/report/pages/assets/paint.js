@@ -1,5 +1,6 @@
 // Draw the diagram: its text, backgrounds, faults and time axis. The paint_*.js modules draw the contents of the lanes.
 
+import { present } from '../../picture/present.js';
 import { paintLanes, paintMarks, paintRoleNames } from './paint_lanes.js';
 import { nameMemberRows, paintSystem } from './paint_members.js';
 import { paintMessages } from './paint_messages.js';
@@ -10,12 +11,27 @@ import { GUTTER_MIN } from './view.js';
 /** @import { Run } from './data.js' */
 /** @import { Layout } from './layout.js' */
 /** @import { TimelineState } from './state.js' */
+/** @import { Link, Packet } from './traffic.js' */
 /** @import { View } from './view.js' */
 
 export const FAULT_ROW = 4; // pixels
 const FAULT_ROWS = 3;
 
+/** @typedef {[x1: number, y1: number, x2: number, y2: number]} Line */
+/** @typedef {[left: number, top: number, width: number, height: number]} Area */
+/**
+ * Something that was drawn as a `line` or in an `area`, and that the pointer can find.
+ * @typedef {({ line: Line } | { area: Area }) & { describe(us: number): string, packet?: Packet, link?: Link }} Hit
+ */
+/**
+ * A bar of the fault strip. `next` is the start of the next bar in the first row.
+ * @typedef {Record<'start' | 'end' | 'event' | 'row' | 'next', number> & { text: string, colour: string }} FaultBar
+ */
+
 export class Painter {
+  /** Device pixels per CSS pixel. */
+  ratio = 1;
+
   /**
    * @param {HTMLCanvasElement} canvas
    * @param {Run} run
@@ -29,14 +45,16 @@ export class Painter {
     this.view = view;
     this.layout = layout;
     this.state = state;
-    this.g = canvas.getContext('2d', { alpha: false });
+    this.g = present(canvas.getContext('2d', { alpha: false }));
     this.faults = run.system ? [] : faultsOf(run);
+    /** @type {Hit[]} */
     this.targets = [];
     this.figures = { frames: 0, longest: 0, last: 0, arrows: 0, inView: 0, countedOnly: false, mode: '' };
-    /** Caches of paint_lanes.js and paint_messages.js. */
+    /** @type {Record<string, { events: number[], x: Float64Array }[]> | null} A cache of paint_lanes.js. */
     this.marks = null;
+    /** @type {{ key: string, of: Float64Array[] } | null} A cache of paint_messages.js. */
     this.touches = null;
-    /** The lost messages that have no stub of their own. */
+    /** @type {Set<number>} The lost messages that have no stub of their own. */
     this.inBands = new Set();
   }
 
@@ -104,10 +122,16 @@ export class Painter {
     });
   }
 
+  /**
+   * @param {string} text
+   * @param {number} x
+   * @param {number} y
+   * @param {{ colour?: string, size?: number, weight?: number, align?: CanvasTextAlign, halo?: string }} [style]
+   */
   words(text, x, y, { colour = INK, size = 11, weight = 400, align = 'left', halo = '' } = {}) {
     const { g } = this;
     g.font = `${weight} ${size}px ${FONT}`;
-    g.textAlign = /** @type {CanvasTextAlign} */ (align);
+    g.textAlign = align;
     g.textBaseline = 'middle';
     if (halo) {
       g.strokeStyle = halo;
@@ -119,12 +143,23 @@ export class Painter {
     g.fillText(text, x, y);
   }
 
+  /**
+   * @param {string} text
+   * @param {number} [size]
+   * @param {number} [weight]
+   */
   wide(text, size = 11, weight = 400) {
     this.g.font = `${weight} ${size}px ${FONT}`;
     return this.g.measureText(text).width;
   }
 
-  /** Truncate `text` to `room` pixels. Return "" if almost nothing fits. */
+  /**
+   * Truncate `text` to `room` pixels. Return "" if almost nothing fits.
+   * @param {string} text
+   * @param {number} room
+   * @param {number} [size]
+   * @param {number} [weight]
+   */
   fitted(text, room, size = 11, weight = 400) {
     if (room < 14) return '';
     if (this.wide(text, size, weight) <= room) return text;
@@ -138,7 +173,12 @@ export class Painter {
     return low < 2 ? '' : `${text.slice(0, low)}…`;
   }
 
-  /** Return the screen [left, right] of a span, clipped to the canvas, or null if it is not visible. */
+  /**
+   * Return the screen [left, right] of a span, clipped to the canvas, or null if it is not visible.
+   * @param {number} start
+   * @param {number} end
+   * @param {number} [least]
+   */
   extent(start, end, least = 0) {
     const { view } = this;
     const left = view.x(start);
@@ -163,10 +203,10 @@ export class Painter {
     const { g, layout, run } = this;
     const shown = run.bands.flatMap((band) => {
       const found = this.extent(band.start, band.end, 2);
-      return found ? [[band, ...found]] : [];
+      return found ? [{ band, left: found[0], right: found[1] }] : [];
     });
     for (const largest of [true, false]) { // draw the smaller sides last, so that concurrent partitions stay visible
-      for (const [band, left, right] of shown) {
+      for (const { band, left, right } of shown) {
         band.sides.forEach((side, number) => {
           const tint = band.sides.length - 1 - number; // the largest side is last
           if ((tint === 0) !== largest) return;
@@ -175,7 +215,9 @@ export class Painter {
         });
       }
     }
-    for (const [band, left, right] of shown) if (!band.sides.length && band.links.length) this.links(band, left, right);
+    for (const { band, left, right } of shown) {
+      if (!band.sides.length && band.links.length) this.links(band, left, right);
+    }
     const { absences } = run;
     absences.within(this.view.first, this.view.last, (b) => {
       const found = this.extent(absences.start[b], absences.end[b], 2);
@@ -189,7 +231,12 @@ export class Painter {
     });
   }
 
-  /** Draw each cut or degraded link as a connector between its lanes, at both ends of the fault. */
+  /**
+   * Draw each cut or degraded link as a connector between its lanes, at both ends of the fault.
+   * @param {Report.Band} band
+   * @param {number} left
+   * @param {number} right
+   */
   links(band, left, right) {
     const { g, layout } = this;
     const lines = band.links.flat().map((l) => layout.lanes[l].line);
@@ -219,6 +266,13 @@ export class Painter {
     });
   }
 
+  /**
+   * @param {number} x
+   * @param {number} y
+   * @param {number} width
+   * @param {number} height
+   * @param {number} gap
+   */
   hatch(x, y, width, height, gap) {
     const { g } = this;
     g.save();
@@ -237,6 +291,11 @@ export class Painter {
     g.restore();
   }
 
+  /**
+   * @param {number} x
+   * @param {number} y
+   * @param {number} size
+   */
   cross(x, y, size) {
     const { g } = this;
     g.strokeStyle = BAD;
@@ -260,11 +319,12 @@ export class Painter {
   /** Draw the extent of the past and future cones on every lane. */
   cones() {
     const { g, view, layout, state } = this;
-    if (!state.cone) return;
+    const { cone } = state;
+    if (!cone) return;
     this.run.lanes.forEach((_, l) => {
       const box = layout.lanes[l];
-      const past = state.cone.past.edge[l];
-      const future = state.cone.future.edge[l];
+      const past = cone.past.edge[l];
+      const future = cone.future.edge[l];
       g.globalAlpha = 0.22;
       if (past !== null && view.x(past) > view.gutter) {
         g.fillStyle = PAST;
@@ -318,7 +378,7 @@ export class Painter {
     g.fill();
     if (state.picked < 0) return;
     const box = layout.lanes[this.run.lane[state.picked]];
-    const operation = this.run.operationOf?.get(state.picked);
+    const operation = this.run.operationOf.get(state.picked);
     const y = operation === undefined ? box.line : box.base + (this.run.operations.row[operation] + 0.5) * box.row;
     g.lineWidth = 4;
     g.strokeStyle = '#fff';
@@ -367,7 +427,10 @@ export class Painter {
     this.faults.forEach((fault) => this.fault(fault));
   }
 
-  /** Draw one bar of the fault strip. Its label may extend to the next fault. */
+  /**
+   * Draw one bar of the fault strip. Its label may extend to the next fault.
+   * @param {FaultBar} bar
+   */
   fault({ start, end, text, colour, row, next }) {
     const { g, view } = this;
     const found = this.extent(start, end, 2);
@@ -402,9 +465,12 @@ export class Painter {
 /**
  * Return all faults in time order, with concurrent ones in different rows. Overflow shares the last row.
  * @param {Run} run
+ * @returns {FaultBar[]}
  */
 export function faultsOf(run) {
+  const unplaced = { row: 0, next: Infinity };
   const faults = run.bands.map((band) => ({
+    ...unplaced,
     start: band.start,
     end: band.end,
     event: band.first,
@@ -416,6 +482,7 @@ export function faultsOf(run) {
     const what = absences.what(b);
     if (what !== 'away') {
       faults.push({
+        ...unplaced,
         start: absences.start[b],
         end: absences.end[b],
         event: absences.first[b],
@@ -425,6 +492,7 @@ export function faultsOf(run) {
     }
   }
   faults.sort((a, b) => a.start - b.start);
+  /** @type {number[]} */
   const ends = Array(FAULT_ROWS).fill(-1);
   for (const fault of faults) {
     const free = ends.findIndex((end) => end <= fault.start);

@@ -1,12 +1,27 @@
 // Draw the contents of the lanes. Bars show roles and terms, workloads and client operations.
 // Marks show single events: commits, votes, placements, lost connections and violated invariants.
 
+import { present } from '../../picture/present.js';
 import { BAD, CLASS_COLOURS, INK, OP_COLOURS, RUN_COLOURS, termColour } from './palette.js';
 import { firstNotBelow } from './sorted.js';
 
+/** @import { Cones } from './causes.js' */
 /** @import { Bars, Run } from './data.js' */
 /** @import { Painter } from './paint.js' */
 
+/**
+ * Draw the mark of an event.
+ * @callback Mark
+ * @param {Painter} p
+ * @param {number} x
+ * @param {number} y
+ * @param {number} e
+ * @param {number} next The distance to the next mark, in pixels.
+ * @param {((width: number) => void) | null} label Given if there is room for a label. It takes the width that was used.
+ * @returns {void}
+ */
+
+/** @type {Record<string, number>} */
 const THICK = { leader: 16, candidate: 9, 'pre-candidate': 7, follower: 4, learner: 4, starting: 2 };
 
 /** @param {Painter} p */
@@ -14,7 +29,7 @@ export function paintLanes(p) {
   const { g, run, layout } = p;
   run.lanes.forEach((lane, l) => {
     if (['replica', 'client', 'proxy'].includes(lane.kind) || !run.xOfLane[l].length) return;
-    const found = p.extent(run.xOfLane[l][0], run.xOfLane[l].at(-1), 1);
+    const found = p.extent(run.xOfLane[l][0], present(run.xOfLane[l].at(-1)), 1);
     if (!found) return;
     g.fillStyle = '#c3ccd5';
     g.fillRect(found[0], layout.lanes[l].line - 1, found[1] - found[0], 2);
@@ -101,9 +116,12 @@ export function divideRows(p) {
  * Draw bars in their rows. Of several that share a pixel, only one is drawn.
  * @param {Painter} p
  * @param {Bars} bars
+ * @param {Record<string, string>} colours
+ * @param {string} otherwise
  */
 export function paintBars(p, bars, colours, otherwise) {
   const { g, view, layout, state } = p;
+  /** @type {Map<number, number>} */
   const reached = new Map();
   bars.within(view.first, view.last, (b) => {
     const found = p.extent(bars.start[b], bars.end[b], 2);
@@ -147,11 +165,16 @@ export function paintBars(p, bars, colours, otherwise) {
   });
 }
 
+/**
+ * @param {Cones} cone
+ * @param {number} e
+ */
 export function inCone(cone, e) {
   return e >= 0 && (cone.past.member[e] || cone.future.member[e]);
 }
 
 // How each event kind is marked. `gap` is the minimum distance between two marks, in pixels.
+/** @type {Record<string, { gap: number, at: number, draw: Mark }>} */
 const MARKS = {
   commit: { gap: 9, at: 13, draw: markCommit },
   vote: { gap: 6, at: -25, draw: markVote },
@@ -164,7 +187,7 @@ const MARKS = {
 /** @param {Painter} p */
 export function paintMarks(p) {
   const { run, view, layout } = p;
-  p.marks ??= marksByLane(run);
+  const marks = p.marks ??= marksByLane(run);
   const seen = run.lanes.map((_, l) => [
     firstNotBelow(run.xOfLane[l], view.first),
     firstNotBelow(run.xOfLane[l], view.last),
@@ -173,7 +196,7 @@ export function paintMarks(p) {
   if (total <= 1200) paintTicks(p, seen);
   for (const [kind, mark] of Object.entries(MARKS)) {
     run.lanes.forEach((_, l) => {
-      const { x, events } = p.marks[kind][l];
+      const { x, events } = marks[kind][l];
       const { line, top, height } = layout.lanes[l];
       const y = Math.max(top + 4, Math.min(line + mark.at, top + height - 4));
       let free = -Infinity;
@@ -203,6 +226,7 @@ export function paintMarks(p) {
  * @param {Run} run
  */
 function marksByLane(run) {
+  /** @type {NonNullable<Painter['marks']>} */
   const marks = {};
   for (const kind of Object.keys(MARKS)) {
     const number = run.kinds.indexOf(kind);
@@ -214,15 +238,23 @@ function marksByLane(run) {
   return marks;
 }
 
-/** @param {Run} run */
+/**
+ * @param {Run} run
+ * @param {string} kind
+ * @param {number} e
+ * @param {number} lane
+ */
 function isMarked(run, kind, e, lane) {
   if (kind === 'place') return run.field(e, 'by') === run.lanes[lane].name && run.field(e, 'do') === 'bind';
   if (kind === 'conn') return run.field(e, 'what') !== 'opened';
-  if (kind === 'lease') return ['grant', 'expire', 'refused', 'lost', 'storm'].includes(run.field(e, 'do'));
+  if (kind === 'lease') return ['grant', 'expire', 'refused', 'lost', 'storm'].includes(String(run.field(e, 'do')));
   return kind !== 'inv' || run.field(e, 'ok') === false;
 }
 
-/** @param {Painter} p */
+/**
+ * @param {Painter} p
+ * @param {number[][]} seen
+ */
 function paintTicks(p, seen) {
   const { g, run, view, layout } = p;
   g.fillStyle = '#1c273388';
@@ -232,7 +264,7 @@ function paintTicks(p, seen) {
   });
 }
 
-/** @param {Painter} p */
+/** @type {Mark} */
 function markCommit(p, x, y, e, next, label) {
   const { g } = p;
   g.fillStyle = '#0b6e4f';
@@ -250,7 +282,7 @@ function markCommit(p, x, y, e, next, label) {
   g.globalAlpha = 1;
 }
 
-/** @param {Painter} p */
+/** @type {Mark} */
 function markVote(p, x, y, e, next, label) {
   const { g } = p;
   g.fillStyle = CLASS_COLOURS.election;
@@ -264,7 +296,7 @@ function markVote(p, x, y, e, next, label) {
   }
 }
 
-/** @param {Painter} p */
+/** @type {Mark} */
 function markPlace(p, x, y, e, next, label) {
   const { g } = p;
   g.fillStyle = '#0072b2';
@@ -276,7 +308,7 @@ function markPlace(p, x, y, e, next, label) {
   }
 }
 
-/** @param {Painter} p */
+/** @type {Mark} */
 function markConnection(p, x, y) {
   const { g } = p;
   g.strokeStyle = '#7c1d3a';
@@ -286,14 +318,14 @@ function markConnection(p, x, y) {
   g.stroke();
 }
 
-/** @param {Painter} p */
+/** @type {Mark} */
 function markViolation(p, x, y) {
   p.words('!', x, y, { colour: BAD, size: 15, weight: 800, align: 'center', halo: '#fff' });
 }
 
 /**
  * Draw a filled diamond for a granted lease, and an open one for an expired or rejected lease.
- * @param {Painter} p
+ * @type {Mark}
  */
 function markLease(p, x, y, e) {
   const { g } = p;

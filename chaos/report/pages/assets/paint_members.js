@@ -6,9 +6,11 @@ import { paintTraffic } from './paint_packets.js';
 import { BAD, INK, OP_COLOURS, SOFT } from './palette.js';
 import { firstNotBelow } from './sorted.js';
 
+/** @import { LaneBox } from './layout.js' */
 /** @import { Painter } from './paint.js' */
 
 const ROLE_COLOURS = ['#0067a3', '#6656a6', '#6f6f00', '#0b7373', '#a84f84'];
+/** @type {Record<string, string>} */
 const STATE_COLOURS = {
   running: '#cfd7df',
   starting: '#f3dfb0',
@@ -18,9 +20,12 @@ const STATE_COLOURS = {
   'no power': '#f0c4cd',
   'shard lost': '#f0c4cd',
 };
+/** @type {Record<string, string>} */
 export const FAULT_LANE_COLOURS = { fault: '#e9c98a', step: '#c5def2', 'failed step': '#f0c4cd' };
+/** @type {Record<string, string>} */
 export const SYSTEM_OP_COLOURS = { ...OP_COLOURS, refused: '#9aa6b2', affected: BAD };
 
+/** @param {number} number */
 const roleColour = (number) => ROLE_COLOURS[(number - 1) % ROLE_COLOURS.length];
 
 /** @param {Painter} p */
@@ -28,7 +33,7 @@ export function paintSystem(p) {
   const { run } = p;
   divideRows(p);
   paintFaults(p);
-  if (run.traffic) p.figures.arrows = paintTraffic(p);
+  if (run.traffic) p.figures.arrows = paintTraffic(p, run.traffic);
   paintStates(p);
   paintLogTicks(p);
   paintBars(p, run.operations, SYSTEM_OP_COLOURS, SOFT);
@@ -41,7 +46,12 @@ export function paintSystem(p) {
   }
 }
 
-/** @param {CanvasRenderingContext2D} g */
+/**
+ * @param {CanvasRenderingContext2D} g
+ * @param {number} x
+ * @param {number} y
+ * @param {boolean} held
+ */
 export function assertionMark(g, x, y, held) {
   g.fillStyle = held ? OP_COLOURS.acked : BAD;
   g.fill(new Path2D(`M${x} ${y - 6} l6 6 l-6 6 l-6 -6 z`));
@@ -54,6 +64,7 @@ export function assertionMark(g, x, y, held) {
 function paintFaults(p) {
   const { g, view, run: { faults } } = p;
   const [box] = p.layout.lanes;
+  /** @type {number[]} */
   const nextOfRow = [];
   for (let b = faults.count - 1; b >= 0; b--) {
     const extent = p.extent(faults.start[b], faults.end[b], 3);
@@ -111,6 +122,7 @@ function paintLogTicks({ g, run, view, layout }) {
 function paintEvidence(p) {
   const { g, run, layout } = p;
   const { operations } = run;
+  /** @type {Map<number, number>} */
   const reached = new Map();
   const labels = [];
   g.fillStyle = BAD;
@@ -121,10 +133,11 @@ function paintEvidence(p) {
     const box = layout.lanes[operations.lane[b]];
     if (operations.number[b]) labels.push({ box, left, text: `#${operations.number[b]}` });
     const y = box.base + operations.row[b] * box.row;
-    if (operations.what(b) !== 'affected' || left < reached.get(y) + 1) continue;
+    if (operations.what(b) !== 'affected' || left < (reached.get(y) ?? -Infinity) + 1) continue;
     reached.set(y, left);
     affectedMark(g, left, y, Math.max(2, box.row - 1.5));
   }
+  /** @type {Map<LaneBox, number>} */
   const free = new Map();
   for (const { box, left, text } of labels) { // neighbouring labels move aside, because each is in the report's table
     const x = Math.max(left - 2, free.get(box) ?? p.view.gutter);
@@ -136,6 +149,9 @@ function paintEvidence(p) {
 /**
  * Draw a pin, which differs from an ordinary operation in shape as well as in colour.
  * @param {CanvasRenderingContext2D} g
+ * @param {number} x
+ * @param {number} y
+ * @param {number} height
  */
 export function affectedMark(g, x, y, height) {
   g.fillStyle = BAD;
@@ -143,7 +159,11 @@ export function affectedMark(g, x, y, height) {
   g.fillRect(x - 1, y - 3, 4, 4);
 }
 
-/** @param {CanvasRenderingContext2D} g */
+/**
+ * @param {CanvasRenderingContext2D} g
+ * @param {number} x
+ * @param {number} y
+ */
 export function restartMark(g, x, y) {
   g.fillStyle = INK;
   g.beginPath();
@@ -156,14 +176,20 @@ export function restartMark(g, x, y) {
 /**
  * Name the rows of a member's lane, in the gutter.
  * @param {Painter} p
+ * @param {number} lane
  */
 export function nameMemberRows(p, lane) {
   const { traffic } = p.run;
   const box = p.layout.lanes[lane];
+
+  /**
+   * @param {string} text
+   * @param {number} y
+   */
   const label = (text, y) =>
     p.words(p.fitted(text, p.view.gutter - 14, 10), p.view.gutter - 7, y, { colour: SOFT, size: 10, align: 'right' });
   if (box.rows) label('client', box.base + 6);
-  if (p.figures.mode !== 'density') return;
+  if (!traffic || p.figures.mode !== 'density') return;
   traffic.linksOf[lane].forEach((link, row) => {
     label(link.source < 0 ? '← a service' : `→ ${traffic.name(link.target)}`, box.links + (row + 1) * box.linkRow - 6);
   });

@@ -1,12 +1,14 @@
 // Draw messages as arrows, or as density strips on the lanes when there are too many.
 // A message that never arrived is drawn as a stub with a cross. A series of them becomes one band.
 
+import { present } from '../../picture/present.js';
 import { inCone } from './paint_lanes.js';
 import { BAD, CLASS_COLOURS, FUTURE, PAST } from './palette.js';
 import { firstNotBelow } from './sorted.js';
 
+/** @import { Cones } from './causes.js' */
 /** @import { Run } from './data.js' */
-/** @import { Painter } from './paint.js' */
+/** @import { Line, Painter } from './paint.js' */
 /** @import { View } from './view.js' */
 
 const ARROWS_MAX = 1600;
@@ -23,11 +25,14 @@ const LABELS_MAX = 60;
 export function paintMessages(p) {
   const { run, view, state } = p;
   const { messages } = run;
+  const { cone } = state;
+  /** @type {number[]} */
   const shown = [];
+  /** @type {number[]} */
   const lost = [];
   let hidden = 0;
   messages.within(view.first, view.last, (m) => {
-    if (!state.classes[messages.class[m]] || (state.cone?.isLife && !inFuture(state.cone, run, m))) return;
+    if (!state.classes[messages.class[m]] || (cone?.isLife && !inFuture(cone, run, m))) return;
     if (messages.received[m] < 0) { if (state.lost) lost.push(m); }
     else if (messages.from[m] !== messages.to[m]) shown.push(m);
     else hidden++;
@@ -41,9 +46,9 @@ export function paintMessages(p) {
     const election = messages.classes.indexOf('election');
     const rare = spacedOut(p, shown.filter((m) => messages.class[m] === election), ELECTION_GAP);
     arrows = rare.length <= ARROWS_MAX / 2 ? rare : [];
-    if (state.cone) {
+    if (cone) {
       arrows = arrows.concat(
-        thinned(shown.filter((m) => inPast(state.cone, run, m) || inFuture(state.cone, run, m)), ARROWS_MAX / 2),
+        thinned(shown.filter((m) => inPast(cone, run, m) || inFuture(cone, run, m)), ARROWS_MAX / 2),
       );
     }
   }
@@ -59,9 +64,12 @@ export function paintMessages(p) {
 /**
  * Leave out the messages that follow another on the same link by less than `gap` pixels.
  * @param {Painter} p
+ * @param {number[]} list
+ * @param {number} gap
  */
 function spacedOut(p, list, gap) {
   const { messages } = p.run;
+  /** @type {Map<string, number>} */
   const taken = new Map();
   return list.filter((m) => {
     const [x, link] = [p.view.x(messages.start[m]), `${messages.from[m]} ${messages.to[m]}`];
@@ -74,9 +82,12 @@ function spacedOut(p, list, gap) {
 /**
  * Divide lost messages, which are in order, into the series of one sender that become bands, and the others.
  * @param {Pick<Painter, 'run' | 'view'>} p
+ * @param {number[]} lost
  */
 export function lostSeries({ run: { messages }, view }, lost) {
+  /** @type {{ members: number[], crosses: number, x: number }[]} */
   const series = [];
+  /** @type {Map<number, typeof series[number]>} */
   const latest = new Map();
   for (const m of lost) {
     const x = view.x(messages.start[m]);
@@ -90,6 +101,7 @@ export function lostSeries({ run: { messages }, view }, lost) {
     if (x - current.x >= 3) Object.assign(current, { crosses: current.crosses + 1, x });
     current.members.push(m);
   }
+  /** @param {{ crosses: number }} oneSeries */
   const isBand = ({ crosses }) => crosses >= BAND_CROSSES_MIN;
   return {
     bands: series.filter(isBand).map(({ members }) => members),
@@ -100,11 +112,14 @@ export function lostSeries({ run: { messages }, view }, lost) {
 /**
  * Draw a series of lost messages at the top of their sender's lane, and say how many went where.
  * @param {Painter} p
+ * @param {number[]} band
  */
 function paintBand(p, band) {
   const { g, run, layout, targets } = p;
   const { messages } = run;
-  const [left, right] = p.extent(messages.start[band[0]], messages.start[band.at(-1)], 6);
+  const extent = p.extent(messages.start[band[0]], messages.start[present(band.at(-1))], 6);
+  if (!extent) return;
+  const [left, right] = extent;
   const top = layout.lanes[messages.from[band[0]]].top + 1;
   const lanes = [...new Set(band.map((m) => messages.to[m]))].filter((l) => l >= 0).sort((a, b) => a - b);
   const receivers = lanes.length ? ` to ${lanes.map((l) => run.lanes[l].name).join(', ')}` : '';
@@ -121,17 +136,29 @@ function paintBand(p, band) {
   targets.push({ area: [left, top, right - left, BAND_HEIGHT], describe });
 }
 
+/**
+ * @param {number[]} list
+ * @param {number} most
+ */
 function thinned(list, most) {
   if (list.length <= most) return list;
   const step = list.length / most;
   return Array.from({ length: Math.floor(most) }, (_, i) => list[Math.floor(i * step)]);
 }
 
-/** @param {Run} run */
+/**
+ * @param {Cones} cone
+ * @param {Run} run
+ * @param {number} m
+ */
 function inPast(cone, run, m) {
   return cone.past.member[run.messages.received[m]] === 1;
 }
-/** @param {Run} run */
+/**
+ * @param {Cones} cone
+ * @param {Run} run
+ * @param {number} m
+ */
 function inFuture(cone, run, m) {
   return cone.future.member[run.messages.sent[m]] === 1;
 }
@@ -139,15 +166,18 @@ function inFuture(cone, run, m) {
 /**
  * Draw the arrows, with one path per style.
  * @param {Painter} p
+ * @param {number[]} list
  */
 function paintArrows(p, list) {
   const { g, run, state } = p;
   const { messages } = run;
   const heads = list.length < 500;
+  /** @type {Map<string, Path2D>} */
   const paths = new Map();
+  /** @param {string} style */
   const path = (style) => {
     if (!paths.has(style)) paths.set(style, new Path2D());
-    return paths.get(style);
+    return present(paths.get(style));
   };
   for (const m of list) {
     if (state.cone && inPast(state.cone, run, m)) arrow(path('past'), ends(p, m), true);
@@ -176,9 +206,11 @@ function paintArrows(p, list) {
 /**
  * Label each message with its type, beside its arrow or cross, unless another label is in the way.
  * @param {Painter} p
+ * @param {number[]} list
  */
 function nameMessages(p, list) {
   const { messages } = p.run;
+  /** @type {{ x: number, y: number, right: number }[]} */
   const taken = [];
   for (const m of list) {
     const lost = messages.received[m] < 0;
@@ -202,7 +234,8 @@ function nameMessages(p, list) {
 /**
  * Return the two ends of the arrow of a message.
  * @param {Painter} p
- * @returns {[x1: number, y1: number, x2: number, y2: number]}
+ * @param {number} m
+ * @returns {Line}
  */
 export function ends(p, m) {
   const { run, view, layout } = p;
@@ -211,6 +244,11 @@ export function ends(p, m) {
   return [view.x(messages.start[m]), from.line, view.x(messages.end[m]), to.line];
 }
 
+/**
+ * @param {Path2D} path
+ * @param {Line} line
+ * @param {boolean} head
+ */
 export function arrow(path, [x1, y1, x2, y2], head) {
   path.moveTo(x1, y1);
   path.lineTo(x2, y2);
@@ -225,6 +263,7 @@ export function arrow(path, [x1, y1, x2, y2], head) {
 /**
  * Draw lost messages a third of the way to their destination.
  * @param {Painter} p
+ * @param {number[]} lost
  */
 function paintStubs(p, lost) {
   const { g, run, state } = p;
@@ -248,6 +287,7 @@ function paintStubs(p, lost) {
 /**
  * Return [x, from y, to y] for a message that never arrived.
  * @param {Painter} p
+ * @param {number} m
  */
 export function stub(p, m) {
   const { run, view, layout } = p;
@@ -265,10 +305,10 @@ export function stub(p, m) {
 function paintDensity(p) {
   const { g, run, view, layout, state } = p;
   const key = state.classes.join();
-  if (!p.touches || p.touches.key !== key) p.touches = touches(run, state.classes, key);
+  if (p.touches?.key !== key) p.touches = touches(run, state.classes, key);
   const bin = 3;
   const bins = Math.ceil((view.width - view.gutter) / bin);
-  const found = run.lanes.map((_, l) => densities(p.touches.of[l], view, bin, bins));
+  const found = p.touches.of.map((times) => densities(times, view, bin, bins));
   const most = Math.max(...found.map((each) => each.most), 1);
   run.lanes.forEach((_, l) => {
     const box = layout.lanes[l];
@@ -283,9 +323,14 @@ function paintDensity(p) {
   });
 }
 
-/** @param {Run} run */
+/**
+ * @param {Run} run
+ * @param {boolean[]} classes
+ * @param {string} key
+ */
 function touches(run, classes, key) {
   const { messages } = run;
+  /** @type {number[][]} */
   const of = run.lanes.map(() => []);
   for (let m = 0; m < messages.count; m++) {
     if (!classes[messages.class[m]]) continue;
@@ -295,7 +340,12 @@ function touches(run, classes, key) {
   return { key, of: of.map((list) => Float64Array.from(list).sort()) };
 }
 
-/** @param {View} view */
+/**
+ * @param {Float64Array} list
+ * @param {View} view
+ * @param {number} bin
+ * @param {number} bins
+ */
 function densities(list, view, bin, bins) {
   const counts = new Uint32Array(bins);
   let most = 0;

@@ -6,12 +6,25 @@ import { arrow } from './paint_messages.js';
 import { BAD, SOFT } from './palette.js';
 import { duration } from './text.js';
 
-/** @import { Painter } from './paint.js' */
-/** @import { Traffic } from './traffic.js' */
+/** @import { Area, Line, Painter } from './paint.js' */
+/** @import { Link, Packet, Traffic } from './traffic.js' */
+
+/**
+ * The arrow of a packet, or one end of it.
+ * @typedef {object} Arrow
+ * @property {Packet} packet
+ * @property {Line} line
+ * @property {string} colour
+ * @property {number[]} dash
+ * @property {string} label
+ * @property {boolean} departs
+ * @property {boolean} arrives
+ */
 
 export const PACKET_ARROWS_MAX = 250;
 const FLIGHT_PIXELS_MAX = 300; // a longer arrow would be too flat to follow, so only its two ends are drawn
 const BUCKET_PIXELS = 5;
+/** @type {Record<string, { colour: string, dash: number[], text: string }>} */
 export const PACKET_STYLES = {
   delivered: { colour: '#7d91a5', dash: [], text: 'delivered' },
   delayed: { colour: '#c77700', dash: [], text: 'delayed' },
@@ -24,33 +37,38 @@ export const PACKET_STYLES = {
 /**
  * Draw the traffic in view, and return how many packets were drawn as arrows.
  * @param {Painter} p
+ * @param {Traffic} traffic
  */
-export function paintTraffic(p) {
-  const { view, figures, run: { traffic } } = p;
+export function paintTraffic(p, traffic) {
+  const { view, figures } = p;
   const visible = traffic.within(view.first, view.last, PACKET_ARROWS_MAX);
   const countedOnly = traffic.counted.filter(([start, end]) => start <= view.last && end >= view.first);
-  figures.mode = !visible || countedOnly.length ? 'density' : 'arrows';
+  const isDense = !visible || countedOnly.length > 0;
+  figures.mode = isDense ? 'density' : 'arrows';
   figures.countedOnly = countedOnly.length > 0;
-  figures.inView = figures.mode === 'density'
+  figures.inView = isDense
     ? traffic.links.reduce((sum, link) => sum + traffic.count(link, view.first, view.last).all, 0)
     : visible.length;
   for (const gap of traffic.gaps) paintGap(p, gap);
-  if (figures.mode === 'density') paintLinks(p);
+  if (isDense) paintLinks(p, traffic);
   for (const [start, end] of countedOnly) paintCountedOnly(p, start, end);
   if (!visible) return 0;
   const arrows = visible.flatMap((index) => arrowsOf(p, traffic.packet(index)));
-  for (const each of arrows) paintPacket(p, each);
+  for (const each of arrows) paintPacket(p, traffic, each);
   namePackets(p, arrows);
   return visible.length;
 }
 
-/** @param {Painter} p */
+/**
+ * @param {Painter} p
+ * @param {Traffic['gaps'][number]} gap
+ */
 function paintGap(p, { lane, start, end, why }) {
   const extent = p.extent(start, end, 2);
   if (!extent) return;
   const box = p.layout.lanes[lane];
   const left = Math.max(extent[0], p.view.gutter);
-  /** @type {[left: number, top: number, width: number, height: number]} */
+  /** @type {Area} */
   const area = [left, box.links, extent[1] - left, box.top + box.height - box.links - 2];
   gapBox(p.g, ...area);
   const text = `not captured: ${why}`;
@@ -60,7 +78,7 @@ function paintGap(p, { lane, start, end, why }) {
 
 /**
  * @param {CanvasRenderingContext2D} g
- * @param {[left: number, top: number, width: number, height: number]} area
+ * @param {Area} area
  */
 export function gapBox(g, ...area) {
   g.fillStyle = '#eeeeea';
@@ -72,9 +90,15 @@ export function gapBox(g, ...area) {
   g.setLineDash([]);
 }
 
-/** @param {Painter} p */
+/**
+ * @param {Painter} p
+ * @param {number} start
+ * @param {number} end
+ */
 function paintCountedOnly(p, start, end) {
-  const [left, right] = p.extent(start, end, 2);
+  const extent = p.extent(start, end, 2);
+  if (!extent) return;
+  const [left, right] = extent;
   const y = p.view.scroll + p.view.height - 15;
   p.g.fillStyle = '#e3e8ed';
   p.g.fillRect(left, y, right - left, 15);
@@ -84,11 +108,14 @@ function paintCountedOnly(p, start, end) {
 /**
  * Draw each link's packets as columns, stacked by outcome. All links share one scale.
  * @param {Painter} p
+ * @param {Traffic} traffic
  */
-function paintLinks(p) {
-  const { g, view, layout, run: { traffic } } = p;
+function paintLinks(p, traffic) {
+  const { g, view, layout } = p;
   const step = traffic.bin * Math.ceil((BUCKET_PIXELS * view.scale) / traffic.bin);
+  /** @param {number} us */
   const bucketOf = (us) => Math.floor(us / step) * step;
+  /** @type {{ us: number, foot: number, counts: Record<string, number>, room: number }[]} */
   const columns = [];
   let most = 1;
   layout.lanes.forEach((box, lane) =>
@@ -103,6 +130,7 @@ function paintLinks(p) {
         if (counts.all) columns.push({ us, foot, counts, room: box.linkRow - 2 });
         most = Math.max(most, counts.all);
       }
+      /** @param {number} us */
       const describe = (us) => describeBucket(traffic, link, bucketOf(us), step);
       p.targets.push({ area: [view.gutter, top, view.width, box.linkRow], link, describe });
     })
@@ -121,7 +149,12 @@ function paintLinks(p) {
   g.globalAlpha = 1;
 }
 
-/** @param {Traffic} traffic */
+/**
+ * @param {Traffic} traffic
+ * @param {Link} link
+ * @param {number} us
+ * @param {number} step
+ */
 function describeBucket(traffic, link, us, step) {
   const counts = traffic.count(link, us, us + step);
   const parts = Object.entries(PACKET_STYLES).filter(([outcome]) => counts[outcome]).map(([outcome, { text }]) =>
@@ -134,18 +167,27 @@ function describeBucket(traffic, link, us, step) {
 /**
  * Return a packet's arrow, or the two ends of a long one. A packet that was not seen to arrive ends on the way.
  * @param {Painter} painter
+ * @param {Packet} packet
+ * @returns {Arrow[]}
  */
 function arrowsOf({ view, layout }, packet) {
   const { source, target, sent, flight_us: flight } = packet;
+
+  /**
+   * @param {number} lane
+   * @param {number} other
+   */
   const lineOf = (lane, other) => (lane < 0 ? layout.lanes[Math.max(other, 0)].line + 56 : layout.lanes[lane].line);
   const [from, to] = [lineOf(source, target), lineOf(target === source ? -1 : target, source)];
   const edge = (Math.sign(to - from) * STATE_HEIGHT) / 2;
   const reach = Math.sign(to - from) * Math.min(90, 26 + Math.abs(to - from) * 0.17);
-  const [x1, x2] = [view.x(sent), view.x(sent + Math.max(0, flight))];
+  const [x1, x2] = [view.x(sent), view.x(sent + Math.max(0, flight ?? 0))];
   const opens = packet.outcome === 'delivered' && ['open', 'accept'].includes(packet.kind);
   const { colour, dash } = PACKET_STYLES[opens ? 'open' : packet.outcome];
   const label = packet.kind === 'data' ? packet.text || `${packet.payload_bytes} B` : packet.kind;
+  /** @type {Arrow} */
   const whole = { packet, colour, dash, label, departs: true, arrives: true, line: [x1, from + edge, x2, to - edge] };
+  /** @type {Arrow} */
   const departure = { ...whole, arrives: false, line: [x1, from + edge, x1 + 8, from + reach] };
   if (flight === null) return [departure];
   if (x2 - x1 <= FLIGHT_PIXELS_MAX) return [whole];
@@ -160,9 +202,13 @@ function arrowsOf({ view, layout }, packet) {
   ];
 }
 
-/** @param {Painter} p */
-function paintPacket(p, { packet, line, colour, dash, departs, arrives }) {
-  const { g, view, state, run: { traffic } } = p;
+/**
+ * @param {Painter} p
+ * @param {Traffic} traffic
+ * @param {Arrow} arrow
+ */
+function paintPacket(p, traffic, { packet, line, colour, dash, departs, arrives }) {
+  const { g, view, state } = p;
   const [x1, y1, x2, y2] = line;
   const picked = state.packet === packet.index;
   const path = new Path2D();
@@ -186,7 +232,11 @@ function paintPacket(p, { packet, line, colour, dash, departs, arrives }) {
   p.targets.push({ line, packet, describe: () => `${traffic.describe(packet)}\n${packet.text}`.trim() });
 }
 
-/** Return the x at which a line passes a row of text at height `y`, or NaN if it does not. */
+/**
+ * Return the x at which a line passes a row of text at height `y`, or NaN if it does not.
+ * @param {Line} line
+ * @param {number} y
+ */
 function crossingAt([x1, y1, x2, y2], y) {
   return y < Math.min(y1, y2) - 6 || y > Math.max(y1, y2) + 6 ? NaN : x1 + ((x2 - x1) * (y - y1)) / (y2 - y1);
 }
@@ -194,8 +244,10 @@ function crossingAt([x1, y1, x2, y2], y) {
 /**
  * Label the arrows that have room for it, with their payload or their kind.
  * @param {Painter} p
+ * @param {Arrow[]} arrows
  */
 function namePackets(p, arrows) {
+  /** @type {{ x: number, y: number, right: number }[]} */
   const taken = [];
   for (const { line: [x1, y1, x2, y2], packet, colour, label, departs, arrives } of arrows) {
     let along = Math.min(1, (y2 > y1 ? 48 : 30) / Math.abs(y2 - y1));

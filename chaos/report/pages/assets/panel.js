@@ -1,27 +1,38 @@
 // The side panel: summary, selected event and search results.
 
+import { present } from '../../picture/present.js';
 import { describeEvent } from './describe.js';
 import { $, element, marked } from './dom.js';
 import { counted } from './text.js';
 
+/** @import { Cones } from './causes.js' */
+/** @import { Field } from './data.js' */
+/** @import { LifeStep } from './follow.js' */
 /** @import { Timeline } from './timeline.js' */
+/** @import { Packet } from './traffic.js' */
 
 const HITS_LISTED_MAX = 300;
 export const TABS = ['story', 'event', 'found', 'help'];
 
 export class Panel {
+  /** The open one of `TABS`. */
+  current = 'story';
+  /** @type {Map<Report.StoryLine, HTMLElement>} */
+  #storyItems = new Map();
+
   /** @param {Timeline} timeline */
   constructor(timeline) {
     this.timeline = timeline;
     this.run = timeline.run;
     for (const name of TABS) $(`tab-${name}`).onclick = () => this.open(name);
-    $('tab-story').parentElement.onkeydown = (key) => this.#arrow(key);
+    present($('tab-story').parentElement).onkeydown = (key) => this.#arrow(key);
     this.story();
-    this.event(-1);
+    this.event(-1, null);
     this.found('', []);
     this.open('story');
   }
 
+  /** @param {string} name */
   open(name) {
     this.current = name;
     for (const each of TABS) {
@@ -31,7 +42,10 @@ export class Panel {
     }
   }
 
-  /** Show or hide the whole panel. */
+  /**
+   * Show or hide the whole panel.
+   * @param {boolean} isVisible
+   */
   setVisible(isVisible) {
     $('panel').hidden = !isVisible;
     $('fold').setAttribute('aria-expanded', String(isVisible));
@@ -42,6 +56,7 @@ export class Panel {
     this.setVisible(Boolean($('panel').hidden));
   }
 
+  /** @param {KeyboardEvent} key */
   #arrow(key) {
     const step = { ArrowLeft: -1, ArrowRight: 1 }[key.key];
     if (!step) return;
@@ -57,6 +72,7 @@ export class Panel {
       return;
     }
     const list = element('ol', { class: 'story' });
+    /** @param {Report.StoryLine} sentence */
     const violated = (sentence) => Number(sentence.tone === 'bad');
     for (const sentence of [...this.run.story].sort((a, b) => violated(b) - violated(a))) { // violations first
       const button = element(
@@ -67,7 +83,7 @@ export class Panel {
       );
       button.onclick = () => this.timeline.navigation.tell(sentence);
       const item = element('li', {}, button);
-      sentence.item = item;
+      this.#storyItems.set(sentence, item);
       list.append(item);
     }
     $('pane-story').replaceChildren(
@@ -77,9 +93,15 @@ export class Panel {
 
   #life() {
     const { run, timeline: { follow, selection } } = this;
-    const { life } = follow;
+    const life = present(follow.life);
+
+    /**
+     * @param {() => void} action
+     * @param {...(Node | string)} content
+     */
     const button = (action, ...content) =>
       Object.assign(element('button', { type: 'button' }, ...content), { onclick: action });
+    /** @param {LifeStep} step */
     const item = ({ e, x, text }) =>
       element(
         'li',
@@ -105,15 +127,25 @@ export class Panel {
     );
   }
 
-  /** Highlight the selected sentence. */
+  /**
+   * Highlight the selected sentence.
+   * @param {Report.StoryLine | null} sentence
+   */
   here(sentence) {
-    for (const each of this.run.story) each.item.classList.toggle('here', each === sentence);
-    if (sentence && this.current === 'story') sentence.item.scrollIntoView({ block: 'nearest' });
+    for (const [line, item] of this.#storyItems) item.classList.toggle('here', line === sentence);
+    if (sentence && this.current === 'story') this.#storyItems.get(sentence)?.scrollIntoView({ block: 'nearest' });
   }
 
+  /** @param {Packet} packet */
   packet(packet) {
-    const { traffic } = this.run;
+    const traffic = present(this.run.traffic);
     const row = element('div', { class: 'row' });
+
+    /**
+     * @param {string} text
+     * @param {number} index
+     * @param {number} [us]
+     */
     const link = (text, index, us) => {
       if (index < 0 || index >= traffic.sent.length) return;
       const button = element('button', { type: 'button' }, text);
@@ -137,7 +169,11 @@ export class Panel {
     );
   }
 
-  /** Show an event. The events of a system under test have no cones, because packets do not show causality. */
+  /**
+   * Show an event. The events of a system under test have no cones, because packets do not show causality.
+   * @param {number} e
+   * @param {Cones | null} cone
+   */
   event(e, cone) {
     const pane = $('pane-event');
     if (e < 0) {
@@ -156,6 +192,7 @@ export class Panel {
       pane.replaceChildren(this.#memberEvent(e));
       return;
     }
+    /** @type {Field[]} */
     const rows = [
       ['at', `${run.clock.toSeconds(run.x[e]).toFixed(6)} s`],
       ['UTC', run.utc(e)],
@@ -165,7 +202,7 @@ export class Panel {
       ['hlc', run.hlc(e)],
       ['t', run.wall(e)],
     ];
-    const cones = this.timeline.follow.life ? this.#life() : element(
+    const cones = this.timeline.follow.life ? this.#life() : cone && element(
       'p',
       { class: 'cone' },
       element('b', { class: 'past' }, `${cone.past.size.toLocaleString('en')} before`),
@@ -189,30 +226,41 @@ export class Panel {
         element('h2', {}, describeEvent(run, e)),
         element('p', { class: 'ref', title: 'Event ID' }, run.ref(e)),
         this.#links(e),
-        cones,
+        cones ?? '',
         fieldTable(rows),
       ),
     );
   }
 
+  /** @param {number} e */
   #memberEvent(e) {
     const { run } = this;
     const { operations } = run;
     const b = run.operationOf.get(e);
+    /** @type {Field[]} */
     const times = b === undefined
       ? [['time', run.clock.format(run.x[e], 1)]]
       : [['start', run.clock.format(operations.start[b], 1)], ['end', run.clock.format(operations.end[b], 1)]];
-    const fields = run.fields(operations.last[b] ?? e).filter(([name, value]) =>
+    const fields = run.fields(b === undefined ? e : operations.last[b]).filter(([name, value]) =>
       value !== '' && !['run', 'time', 'at'].includes(name)
     );
-    const heading = element('h2', { class: operations.what(b) === 'affected' ? 'broken' : '' }, describeEvent(run, e));
+    const isAffected = b !== undefined && operations.what(b) === 'affected';
+    const heading = element('h2', { class: isAffected ? 'broken' : '' }, describeEvent(run, e));
     return element('div', { class: 'event' }, heading, this.#links(e), fieldTable([...times, ...fields]));
   }
 
-  /** Build buttons that go to causes, effects and the neighbouring events on the lane. */
+  /**
+   * Build buttons that go to causes, effects and the neighbouring events on the lane.
+   * @param {number} e
+   */
   #links(e) {
     const { address, causes, selection } = this.timeline;
     const row = element('div', { class: 'row' });
+
+    /**
+     * @param {string} text
+     * @param {number} to
+     */
     const link = (text, to) => {
       if (to === undefined || to < 0) return;
       const button = element('button', { type: 'button' }, text);
@@ -239,11 +287,23 @@ export class Panel {
     return row;
   }
 
+  /**
+   * @param {string} query
+   * @param {number[]} hits
+   * @param {number[]} [packetHits]
+   */
   found(query, hits, packetHits = []) {
     const { run, navigation, selection } = this.timeline;
     const { traffic } = run;
     const pane = $('pane-found');
+    /** @param {string} text */
     const note = (text) => pane.append(element('p', { class: 'empty' }, text));
+
+    /**
+     * @param {number} us
+     * @param {string} text
+     * @param {() => void} select
+     */
     const row = (us, text, select) => {
       const button = element(
         'button',
@@ -254,6 +314,12 @@ export class Panel {
       button.onclick = select;
       return element('li', {}, button);
     };
+
+    /**
+     * @param {string} noun
+     * @param {number[]} indexes
+     * @param {(index: number) => HTMLElement} toRow
+     */
     const list = (noun, indexes, toRow) => {
       const limit = indexes.length > HITS_LISTED_MAX ? `; the first ${HITS_LISTED_MAX}` : '';
       note(
@@ -283,6 +349,7 @@ export class Panel {
   }
 }
 
+/** @param {Field[]} rows */
 function fieldTable(rows) {
   return element(
     'table',
@@ -293,6 +360,7 @@ function fieldTable(rows) {
   );
 }
 
+/** @param {unknown} value */
 function shown(value) {
   return typeof value === 'string'
     ? value

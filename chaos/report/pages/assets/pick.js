@@ -7,7 +7,7 @@ import { firstNotBelow } from './sorted.js';
 
 /** @import { Run } from './data.js' */
 /** @import { Layout } from './layout.js' */
-/** @import { Painter } from './paint.js' */
+/** @import { Hit, Line, Painter } from './paint.js' */
 /** @import { TimelineState } from './state.js' */
 /** @import { View } from './view.js' */
 
@@ -27,7 +27,11 @@ export class Picker {
     this.painter = painter;
   }
 
-  /** Return the event at a point of the chart, or -1 if none is near. */
+  /**
+   * Return the event at a point of the chart, or -1 if none is near.
+   * @param {number} x
+   * @param {number} y
+   */
   at(x, y) {
     if (x < this.view.gutter) return -1;
     if (y < this.layout.head) return this.#fault(x, y);
@@ -45,22 +49,38 @@ export class Picker {
     return message >= 0 ? message : near;
   }
 
-  /** Return the nearest packet, or else the capture gap or the link at a point. */
+  /**
+   * Return the nearest packet, or else the capture gap or the link at a point.
+   * @param {number} x
+   * @param {number} y
+   */
   target(x, y) {
     if (x < this.view.gutter || y < this.layout.head) return undefined;
     const height = y + this.view.scroll;
-    const away = ({ line, area }) => {
-      if (line) return distance(x, height, line);
-      const [left, top, width, tall] = area;
+    /** @param {Hit} target */
+    const away = (target) => {
+      if ('line' in target) return distance(x, height, target.line);
+      const [left, top, width, tall] = target.area;
       return x >= left && x < left + width && height >= top && height < top + tall ? 5 : Infinity;
     };
     return this.painter.targets.filter((target) => away(target) <= 5).sort((a, b) => away(a) - away(b))[0];
   }
 
-  /** Return the log line, restart or state at a point that is `below` pixels under a member's baseline. */
+  /**
+   * Return the log line, restart or state at a point that is `below` pixels under a member's baseline.
+   * @param {number} x
+   * @param {number} below
+   * @param {number} lane
+   */
   #member(x, below, lane) {
     const { run, view } = this;
+    /** @param {number} e */
     const away = (e) => Math.abs(view.x(run.x[e]) - x);
+
+    /**
+     * @param {number[]} events
+     * @param {number} most
+     */
     const nearest = (events, most) =>
       events.filter((e) => run.lane[e] === lane && away(e) <= most).sort((a, b) => away(a) - away(b))[0] ?? -1;
     if (below > STATE_HEIGHT / 2) return -1;
@@ -78,6 +98,11 @@ export class Picker {
     return e;
   }
 
+  /**
+   * @param {number} x
+   * @param {number} lane
+   * @param {number} most
+   */
   #event(x, lane, most) {
     const { run, view } = this;
     const list = run.xOfLane[lane];
@@ -95,6 +120,11 @@ export class Picker {
     return best;
   }
 
+  /**
+   * @param {number} x
+   * @param {number} y
+   * @param {number} lane
+   */
   #bar(x, y, lane) {
     for (const bars of this.run.barTables) {
       if (!bars.rows[lane]) continue;
@@ -111,6 +141,10 @@ export class Picker {
     return -1;
   }
 
+  /**
+   * @param {number} x
+   * @param {number} y
+   */
   #message(x, y) {
     if (this.painter.figures.mode !== 'arrows') return -1;
     const { run, view, state } = this;
@@ -133,7 +167,11 @@ export class Picker {
     return best;
   }
 
-  /** Return the nearest fault in the fault strip. */
+  /**
+   * Return the nearest fault in the fault strip.
+   * @param {number} x
+   * @param {number} y
+   */
   #fault(x, y) {
     const us = this.view.us(x);
     const margin = 3 * this.view.scale;
@@ -144,7 +182,10 @@ export class Picker {
   }
 }
 
-/** Prefer rare event kinds to frequent ones at the same position. */
+/**
+ * Prefer rare event kinds to frequent ones at the same position.
+ * @param {string} kind
+ */
 export function weight(kind) {
   return {
     role: 0,
@@ -163,7 +204,12 @@ export function weight(kind) {
   }[kind] ?? 1.5;
 }
 
-/** Return the distance from a point to a line segment. */
+/**
+ * Return the distance from a point to a line segment.
+ * @param {number} x
+ * @param {number} y
+ * @param {Line} line
+ */
 function distance(x, y, line) {
   const [x1, y1, x2, y2] = line;
   const [dx, dy] = [x2 - x1, y2 - y1];

@@ -2,13 +2,17 @@
 
 import { h, patch } from '../../picture/dom.js';
 import { picture } from '../../picture/picture.js';
+import { present } from '../../picture/present.js';
 import { $ } from './dom.js';
 import { drawFlights, flightsAt } from './flights.js';
 import { notesAt } from './notes.js';
 import { firstNotBelow, lastUpTo } from './sorted.js';
 
+/** @import { Select } from '../../picture/shapes.js' */
 /** @import { Run } from './data.js' */
 /** @import { Timeline } from './timeline.js' */
+
+/** @typedef {{ x: number, text: string }} Step */
 
 const RATE_MAX = 6; // seconds of the run per second, far from any step
 const RATE_MIN = 0.04; // at a step, unless the next one is closer than CAPTION_S at this rate
@@ -23,9 +27,14 @@ const prefersStill = () => matchMedia('(prefers-reduced-motion: reduce)').matche
 /**
  * Return the picture at a position on the axis.
  * @param {Run} run
+ * @param {number} us
  * @returns {Api.Picture}
  */
 export function pictureAt({ playback }, us) {
+  /**
+   * @template T
+   * @param {[start: number, end: number, value: T][]} track
+   */
   const values = (track) => track.filter(([start, end]) => start <= us && us < end).map(([, , value]) => value);
   return {
     ...values(playback.networks)[0],
@@ -41,6 +50,8 @@ export function pictureAt({ playback }, us) {
 /**
  * Return how many seconds of the run pass in a second. An election takes milliseconds and a lease many seconds, so it
  * is slow near the sorted `times` of the steps, and fast between them.
+ * @param {number[]} times
+ * @param {number} us
  */
 export function rateAt(times, us) {
   const last = lastUpTo(times, us);
@@ -53,6 +64,11 @@ export class Playback {
   isPlaying = false;
   /** The index of the step that the caption shows, or -1. Several steps may have the same time. */
   step = -1;
+  /** @type {Step[]} */
+  steps = [];
+  /** @type {number[]} The time of each step. */
+  times = [];
+  /** @type {{ steps: Step[], step: number } | undefined} */
   #listedSteps;
   #frame = 0;
 
@@ -82,6 +98,11 @@ export class Playback {
     Object.assign($('position'), { min: this.start, max: run.end });
     $('position').oninput = () => this.seek($('position').valueAsNumber);
     $('play').onclick = () => this.toggle();
+
+    /**
+     * @param {number} direction
+     * @returns {(click: PointerEvent) => void}
+     */
     const step = (direction) => (click) => {
       this.stepBy(direction);
       if (click.pointerType) $('playback').focus({ preventScroll: true }); // so that Space plays, and does not step again
@@ -98,7 +119,10 @@ export class Playback {
     $('play-cursor').onclick = () => this.open(timeline.state.cursor);
   }
 
-  /** Return the action of each key while the playback has the focus. */
+  /**
+   * Return the action of each key while the playback has the focus.
+   * @returns {Record<string, () => void>}
+   */
   get shortcuts() {
     return {
       ' ': () => this.toggle(),
@@ -111,7 +135,10 @@ export class Playback {
     };
   }
 
-  /** Scroll to the playback, and give it the keyboard. */
+  /**
+   * Scroll to the playback, and give it the keyboard.
+   * @param {number} [us]
+   */
   open(us = this.us) {
     $('playback').scrollIntoView();
     $('playback').focus({ preventScroll: true });
@@ -132,12 +159,17 @@ export class Playback {
     this.draw();
   }
 
+  /** @param {Step[]} steps */
   #useSteps(steps) {
     this.steps = steps;
     this.times = steps.map((step) => step.x);
   }
 
-  /** Go to a position on the axis. */
+  /**
+   * Go to a position on the axis.
+   * @param {number} us
+   * @param {number} [step]
+   */
   seek(us, step = lastUpTo(this.times, Math.floor(us))) {
     this.us = Math.max(0, Math.min(this.run.end, us));
     this.step = step;
@@ -145,13 +177,19 @@ export class Playback {
     if (!this.isPlaying) this.timeline.address.saveSoon('playback');
   }
 
-  /** Pause at the step with this index. */
+  /**
+   * Pause at the step with this index.
+   * @param {number} step
+   */
   goTo(step) {
     this.pause();
     if (this.steps[step]) this.seek(this.steps[step].x, step);
   }
 
-  /** Pause at the next (1) or the previous (-1) step. */
+  /**
+   * Pause at the next (1) or the previous (-1) step.
+   * @param {number} direction
+   */
   stepBy(direction) {
     const isPast = direction < 0 && this.us > this.times[this.step];
     this.goTo(isPast ? this.step : this.step + direction);
@@ -170,10 +208,13 @@ export class Playback {
   }
 
   play() {
-    const [first, last] = this.timeline.follow.life ? [this.times[0], this.times.at(-1)] : [this.start, this.run.end];
+    const [first, last] = this.timeline.follow.life
+      ? [this.times[0], present(this.times.at(-1))]
+      : [this.start, this.run.end];
     if (this.us >= last || this.us < first) this.seek(first);
     this.isPlaying = true;
     let [previousMs, shownS] = [performance.now(), 0];
+    /** @param {number} nowMs */
     const advance = (nowMs) => {
       const elapsedS = Math.max(0, Math.min(FRAME_S_MAX, (nowMs - previousMs) / 1000)) * Number($('speed').value);
       previousMs = nowMs;
@@ -197,6 +238,7 @@ export class Playback {
     const { run, us, timeline: { follow, signal } } = this;
     if (signal.aborted) return;
     const state = pictureAt(run, us);
+    /** @type {Select} */
     const select = ({ id, allocation }) => follow.toggle(allocation ?? id);
     const { life } = follow;
     const selected = life && (life.kind === 'allocation' ? { allocation: life.id } : { id: life.id });
@@ -219,11 +261,17 @@ export class Playback {
     const { run, steps, step, timeline: { follow: { life } } } = this;
     if (this.#listedSteps?.steps === steps && this.#listedSteps.step === step) return;
     this.#listedSteps = { steps, step };
+    /** @param {Step} step */
     const time = ({ x }) => h('time', run.clock.milliseconds(x));
     patch($('caption'), steps[step] ? [time(steps[step]), h('span', steps[step].text)] : h('span', 'Press Play.'));
     $('unfollow').hidden = !life;
     $('steps-title').textContent = life ? life.title : 'Story';
     $('steps-note').textContent = life ? life.outcome : 'Click anything in the picture to follow it.';
+
+    /**
+     * @param {Step} each
+     * @param {number} index
+     */
     const item = (each, index) =>
       h(
         'li',
@@ -241,8 +289,10 @@ export class Playback {
  * Return the sentences of the story in the order of time. One that cites an event in its millisecond gets that event's
  * exact time, so that the picture shows what it tells.
  * @param {Run} run
+ * @param {number} start
  */
 function storySteps(run, start) {
+  /** @param {Report.StoryLine} line */
   const exact = ({ x, refs }) => Math.max(x, ...refs.map((e) => run.x[e]).filter((us) => us < x + 1000));
   const timed = run.story.filter((line) => (line.timed || line.tone === 'bad') && line.x >= start);
   return timed.map((line) => ({ x: exact(line), text: line.text })).sort((a, b) => a.x - b.x);
@@ -250,12 +300,20 @@ function storySteps(run, start) {
 
 /** Return where each allocation is drawn: its chips, each with its rectangle and the node that it is on. */
 function chipPlaces() {
-  const chips = /** @type {HTMLElement[]} */ ([...$('picture').querySelectorAll('[data-copy]')]);
-  const place = (chip) => ({ chip, box: chip.getBoundingClientRect(), node: chip.closest('[data-id]')?.dataset.id });
-  return Map.groupBy(chips.map(place), ({ chip }) => chip.dataset.copy);
+  const chips = [...$('picture').querySelectorAll('[data-copy]')];
+  /** @param {Element} chip */
+  const place = (chip) => ({
+    chip,
+    box: chip.getBoundingClientRect(),
+    node: chip.closest('[data-id]')?.getAttribute('data-id'),
+  });
+  return Map.groupBy(chips.map(place), ({ chip }) => chip.getAttribute('data-copy'));
 }
 
-/** Let each allocation that has appeared on another node come from where it was. */
+/**
+ * Let each allocation that has appeared on another node come from where it was.
+ * @param {ReturnType<typeof chipPlaces>} before
+ */
 function moveChips(before) {
   for (const [allocation, places] of chipPlaces()) {
     const earlier = before.get(allocation) ?? [];

@@ -1,5 +1,6 @@
 // The search box: find events by ref, text or fields, and packets by payload.
 
+import { present } from '../../picture/present.js';
 import { describeEvent } from './describe.js';
 import { $ } from './dom.js';
 import { plain } from './text.js';
@@ -15,6 +16,7 @@ const FIELD = /^(\w+)=(\S+)$/;
  *
  * A query is a phrase, unless it names a field, as in `kind=place node=a6`. Then each of its words must match.
  * @param {Run} run
+ * @param {string} query
  */
 export function matchingEvents(run, query) {
   const wanted = query.toLowerCase();
@@ -28,6 +30,8 @@ export function matchingEvents(run, query) {
 /**
  * A system's operation is one hit, at its invocation. It matches as displayed, or by the fields of either event.
  * @param {Run} run
+ * @param {number} e
+ * @param {string} term
  */
 function isHit(run, e, term) {
   const { operations } = run;
@@ -41,6 +45,8 @@ function isHit(run, e, term) {
 /**
  * A field must have the whole value, so that `term=4` does not find term 41. An event is also about its own node.
  * @param {Run} run
+ * @param {number} e
+ * @param {string} term
  */
 function matches(run, e, term) {
   const [, name, wanted] = FIELD.exec(term) ?? [];
@@ -56,6 +62,7 @@ function matches(run, e, term) {
 }
 
 export class Search {
+  /** @type {ReturnType<typeof setTimeout> | undefined} */
   #typingTimer;
 
   /** @param {Timeline} timeline */
@@ -83,7 +90,10 @@ export class Search {
     $('find').select();
   }
 
-  /** List the matches of a query. If it is the ref of an event, select that event. */
+  /**
+   * List the matches of a query. If it is the ref of an event, select that event.
+   * @param {string} query
+   */
   find(query) {
     const { run, state, panel, selection } = this.timeline;
     state.query = query.trim();
@@ -103,16 +113,20 @@ export class Search {
     this.timeline.moved();
   }
 
-  /** Go to the next (1) or the previous (-1) match. Packets come after events. */
+  /**
+   * Go to the next (1) or the previous (-1) match. Packets come after events.
+   * @param {number} step
+   */
   next(step) {
     const { run, state, selection, navigation } = this.timeline;
     const { hits, packetHits } = state;
-    const count = hits ? hits.length + packetHits.length : 0;
+    if (!hits) return;
+    const count = hits.length + packetHits.length;
     if (!count) return;
     // Before the first step there is no current match, and a step back leads to the last one.
     const current = state.hit < 0 && step < 0 ? 0 : state.hit;
     state.hit = (current + step + count) % count;
     if (state.hit < hits.length) selection.pick(hits[state.hit], true);
-    else navigation.visitPacket(run.traffic.packet(packetHits[state.hit - hits.length]));
+    else navigation.visitPacket(present(run.traffic).packet(packetHits[state.hit - hits.length]));
   }
 }

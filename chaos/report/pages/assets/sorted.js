@@ -1,6 +1,13 @@
 // Queries over sorted lists of times.
 
-/** Return the first index in sorted `list` whose value is at least `value`. */
+/**
+ * Return the first index in sorted `list` whose value is at least `value`.
+ * @param {ArrayLike<number>} list
+ * @param {number} value
+ * @param {number} low
+ * @param {number} high
+ * @returns {number}
+ */
 export function firstNotBelow(list, value, low = 0, high = list.length) {
   while (low < high) {
     const middle = (low + high) >> 1;
@@ -10,7 +17,11 @@ export function firstNotBelow(list, value, low = 0, high = list.length) {
   return low;
 }
 
-/** Return the last index in sorted `list` whose value is at most `value`, or -1. */
+/**
+ * Return the last index in sorted `list` whose value is at most `value`, or -1.
+ * @param {ArrayLike<number>} list
+ * @param {number} value
+ */
 export const lastUpTo = (list, value) => firstNotBelow(list, value + 0.5) - 1;
 
 /** Spans sorted by start, for interval queries. */
@@ -18,6 +29,10 @@ export class Spans {
   /** A query skips this many spans at once if all of them end too early. */
   static BLOCK = 64;
 
+  /**
+   * @param {ArrayLike<number>} start
+   * @param {ArrayLike<number>} end
+   */
   constructor(start, end) {
     this.start = start;
     this.end = end;
@@ -28,7 +43,12 @@ export class Spans {
     }
   }
 
-  /** Call `visit(i)` for every span that overlaps [from, to], and return their number. */
+  /**
+   * Call `visit(i)` for every span that overlaps [from, to], and return their number.
+   * @param {number} from
+   * @param {number} to
+   * @param {(index: number) => void} visit
+   */
   within(from, to, visit) {
     const last = firstNotBelow(this.start, to + 1e-9);
     let count = 0;

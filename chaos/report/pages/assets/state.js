@@ -1,6 +1,6 @@
 // What the reader has selected, found and hidden. The painters only read it.
 
-/** @import { Causes } from './causes.js' */
+/** @import { Cones } from './causes.js' */
 /** @import { Run } from './data.js' */
 
 export class TimelineState {
@@ -10,7 +10,7 @@ export class TimelineState {
   packet = -1;
   /**
    * The causal past and future of the selected event.
-   * @type {ReturnType<Causes['of']> | null}
+   * @type {Cones | null}
    */
   cone = null;
   query = '';

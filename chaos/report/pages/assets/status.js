@@ -1,5 +1,6 @@
 // The text around the diagram: the facts of the run, the status line and the tooltip.
 
+import { present } from '../../picture/present.js';
 import { describeEvent } from './describe.js';
 import { $ } from './dom.js';
 import { counted, duration } from './text.js';
@@ -24,7 +25,7 @@ export function showFacts(run) {
 export function showStatus(timeline) {
   const { run, state } = timeline;
   const { affected } = run;
-  const place = affected.indexOf(run.operationOf?.get(state.picked));
+  const place = affected.indexOf(run.operationOf.get(state.picked) ?? -1);
   const position = place < 0 ? '' : `${place + 1} of `;
   $('affected-count').textContent = `${position}${affected.length.toLocaleString('en')} affected`;
   $('logical').setAttribute('aria-pressed', String(timeline.view.isLogical));
@@ -49,6 +50,8 @@ function statusText(timeline) {
 /**
  * Describe whatever is at a point of the chart. A negative `x` hides the tooltip.
  * @param {Timeline} timeline
+ * @param {number} x
+ * @param {number} y
  */
 export function showTooltip(timeline, x, y) {
   const { run, view, layout, picker } = timeline;
@@ -64,7 +67,7 @@ export function showTooltip(timeline, x, y) {
     const ref = run.system ? '' : ` · ${run.ref(e)}`;
     tip.textContent = `${describeEvent(run, e)}\n${run.clock.format(run.x[e], 1)}${ref}`;
   } else {
-    tip.textContent = lane ? lane.name : target.describe(view.us(x));
+    tip.textContent = lane ? lane.name : present(target).describe(view.us(x));
   }
   const top = $('chart').offsetTop + y;
   const fitsBelow = top + 18 + tip.offsetHeight <= $('stage').clientHeight;

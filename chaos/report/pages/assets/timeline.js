@@ -1,6 +1,7 @@
 // One timeline on the page: it creates the parts, and redraws them when the state or the view has changed.
 // An action changes `state` or `view`, and then calls `moved`.
 
+import { present } from '../../picture/present.js';
 import { Address } from './address.js';
 import { Causes } from './causes.js';
 import { connectControls } from './controls.js';
@@ -79,7 +80,10 @@ export class Timeline {
     showStatus(this);
   }
 
-  /** Draw in the next frame, and record the view of this part of the page in the URL. */
+  /**
+   * Draw in the next frame, and record the view of this part of the page in the URL.
+   * @param {string} [part]
+   */
   moved(part = 'timeline') {
     if (!this.#isFrameRequested) requestAnimationFrame(() => this.draw());
     this.#isFrameRequested = true;
@@ -97,7 +101,7 @@ export class Timeline {
    */
   switchLanes() {
     this.#listeners.abort();
-    return new Timeline(this.runs, this.runs.find((other) => other !== this.run), this);
+    return new Timeline(this.runs, present(this.runs.find((other) => other !== this.run)), this);
   }
 
   /** @param {Timeline} [previous] */
@@ -111,7 +115,7 @@ export class Timeline {
     } else {
       const plot = document.querySelector('svg[data-x]');
       const axis = plot && plotAxis(plot, run.clock);
-      if (axis?.since > 0) view.show(axis.since, axis.until - axis.since); // the cluster is older than this run
+      if (axis && axis.since > 0) view.show(axis.since, axis.until - axis.since); // the cluster is older than this run
       if (window.innerWidth < PANEL_WINDOW_MIN) this.panel.setVisible(false);
     }
     this.measure();
@@ -131,7 +135,9 @@ export class Timeline {
   #exposeToTests() {
     const { run, view, state, layout, picker } = this;
     const actions = {
+      /** @type {Selection['pick']} */
       pick: (e, reveal) => this.selection.pick(e, reveal),
+      /** @type {(x: number, y: number) => void} */
       hover: (x, y) => showTooltip(this, x, y),
     };
     const skerry = {

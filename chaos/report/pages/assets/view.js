@@ -8,11 +8,19 @@ const STEPS_MAX = 1000; // more would be closer together than the pixels
 export class View {
   /** Whether the events in view are spread evenly in their logical order, however close in time they are. */
   isLogical = false;
+  /** The time at the left edge, in microseconds. */
+  first = 0;
+  /** Microseconds per pixel. */
+  scale = 1;
   #times;
+  /** @type {Float64Array | undefined} */
   #sortedTimes;
   #steps = { first: NaN, last: NaN, at: /** @type {number[] | null} */ (null) };
 
-  /** @param {Float64Array} times Of all events. */
+  /**
+   * @param {number} end
+   * @param {Float64Array} times Of all events.
+   */
   constructor(end, times = new Float64Array()) {
     this.#times = times;
     this.end = Math.max(end, 1000);
@@ -35,9 +43,11 @@ export class View {
   get middle() {
     return this.us(this.gutter + this.span / 2);
   }
+  /** @param {number} us */
   includes(us) {
     return us >= this.first && us <= this.last;
   }
+  /** @param {number} us */
   x(us) {
     const { steps } = this;
     if (!steps || !(us > this.first && us < this.last)) return this.gutter + (us - this.first) / this.scale;
@@ -45,6 +55,7 @@ export class View {
     const step = next - (steps[next] - us) / (steps[next] - steps[next - 1]);
     return this.gutter + (step / (steps.length - 1)) * this.span;
   }
+  /** @param {number} x */
   us(x) {
     const { steps } = this;
     const share = (x - this.gutter) / this.span;
@@ -71,13 +82,21 @@ export class View {
     this.show(-this.end * 0.012, this.end * 1.024);
   }
 
-  /** Show `width` microseconds from `first`. */
+  /**
+   * Show `width` microseconds from `first`.
+   * @param {number} first
+   * @param {number} width
+   */
   show(first, width) {
     this.scale = Math.min(Math.max(width / this.span, 0.02), (this.end * 1.6) / this.span);
     this.first = first;
     this.clamp();
   }
 
+  /**
+   * @param {number} factor
+   * @param {number} [at]
+   */
   zoom(factor, at = this.gutter + this.span / 2) {
     const held = this.us(at);
     this.scale = Math.min(Math.max(this.scale * factor, 0.02), (this.end * 1.6) / this.span);
@@ -85,11 +104,13 @@ export class View {
     this.clamp();
   }
 
+  /** @param {number} pixels */
   pan(pixels) {
     this.first += pixels * this.scale;
     this.clamp();
   }
 
+  /** @param {number} us */
   centre(us) {
     this.first = us - (this.span * this.scale) / 2;
     this.clamp();
@@ -101,6 +122,11 @@ export class View {
     this.first = Math.min(Math.max(this.first, -width * 0.6), this.end - width * 0.4);
   }
 
+  /**
+   * @param {number} width
+   * @param {number} height
+   * @param {number} gutter
+   */
   resize(width, height, gutter) {
     const shown = this.span * this.scale;
     this.gutter = gutter;

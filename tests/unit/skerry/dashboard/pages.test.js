@@ -2,10 +2,11 @@
 
 import assert from 'node:assert/strict';
 
-import { api } from '../../../../skerry/dashboard/assets/api.js';
+import { api, post } from '../../../../skerry/dashboard/assets/api.js';
 import { chart } from '../../../../skerry/dashboard/assets/chart.js';
 import { describeLink, effectOn } from '../../../../chaos/report/picture/effects.js';
 import { injected } from '../../../../skerry/dashboard/assets/effects.js';
+import { nodePage } from '../../../../skerry/dashboard/assets/node.js';
 import { nodeState } from '../../../../skerry/dashboard/assets/topology.js';
 
 const running = (id) => ({ id, process: 'running' });
@@ -72,6 +73,15 @@ Deno.test('a node is ready only while it runs, is connected and passes its check
   assert.deepEqual(states, ['ready', 'killed', 'disconnected', 'unhealthy']);
 });
 
+Deno.test('a node that is served without a quorum is provisional on its own page, as in the list', () => {
+  const reported = { id: 'a1', state: 'ready', connected: false };
+  const state = stateWith([], { nodes: [{ ...reported, process: 'running', provisional: true }] });
+  const node = { ...reported, labels: {}, taints: [], allocated: {}, offered: {}, allocations: [] };
+  const page = nodePage.view(state, { node, usage: { samples: [], measured: {} }, events: { events: [] } });
+  const card = page.find((part) => part?.props?.['aria-label'] === 'Node');
+  assert.match(JSON.stringify(card), /"badge warn".."children":\["provisional"\]/);
+});
+
 Deno.test('a chart draws no line across missing measurements', () => {
   globalThis.matchMedia = () => ({ matches: false });
   const points = [[1, 5], [2, 5], [3, null], [4, 5], [5, 5], [9, 5]];
@@ -84,10 +94,10 @@ Deno.test('a chart draws no line across missing measurements', () => {
 Deno.test('a write without a response has an unknown outcome, unless the server says otherwise', async () => {
   Object.defineProperty(globalThis, 'localStorage', { value: { getItem: () => 'token' } });
   globalThis.fetch = () => Promise.reject(new TypeError('connection reset'));
-  await assert.rejects(api('faults', {}), { outcome: 'unknown' });
+  await assert.rejects(post('faults', {}), { outcome: 'unknown' });
   await assert.rejects(api('state'), { outcome: 'not-done' });
   globalThis.fetch = () => Promise.resolve(new Response('Bad Gateway', { status: 502 }));
-  await assert.rejects(api('faults', {}), { status: 502, outcome: 'unknown' });
+  await assert.rejects(post('faults', {}), { status: 502, outcome: 'unknown' });
   globalThis.fetch = () => Promise.resolve(Response.json({ outcome: 'not-done' }, { status: 503 }));
-  await assert.rejects(api('faults', {}), { status: 503, outcome: 'not-done' });
+  await assert.rejects(post('faults', {}), { status: 503, outcome: 'not-done' });
 });
