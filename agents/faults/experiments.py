@@ -40,7 +40,7 @@ log = structlog.get_logger(__name__)
 
 EXPERIMENTS_MAX: Final = 256
 DISKS_MAX: Final = 128
-"""For each experiment."""
+"""The most disks that one experiment may have on a node."""
 ABANDONED_AFTER_S: Final = 86_400
 _STATE: Final = "experiment.json"
 

@@ -40,7 +40,7 @@ from scheduler.model.networking.network import NodeSubnet
 QUEUE_CHAIN: Final = "enqueue"
 RENEWAL_ADDRESS: Final = ("127.0.0.1", 9)
 ROUTES_MAX: Final = 4096
-"""For each fault on each node. A packet is compared with the routes one by one."""
+"""The most routes of one fault on one node. A packet is compared with the routes one by one."""
 _HELD_MARK: Final = 0x20
 """Prevents a second delay. A queued packet passes its chain again if another table is added in the meantime."""
 _NEW_CONNECTIONS_MAX: Final = 1 << 20

@@ -99,7 +99,7 @@ class CatalogReader:
         self.catalogs = NodeCatalog()
         self._path = path
         self._file: BinaryIO | None = None
-        """It stays open, so that its inode number cannot be reused for its successor."""
+        """The file stays open, so that its inode number cannot be reused for the file that replaces it."""
         self._offset = 0
 
     def refresh(self) -> bool:

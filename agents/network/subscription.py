@@ -25,7 +25,7 @@ KEPT_S: Final = 6 * 3600
 CONFIRM_S: Final = 0.5
 """After waiting this long for the replica, the node makes do with the catalog that it has."""
 PARTIAL_CONFIRM_S: Final = 2.0
-"""The same for a partial catalog, where giving up fails the lookup. DNS clients wait 5 s by default."""
+"""`CONFIRM_S` for a partial catalog, where giving up fails the lookup. DNS clients wait 5 s by default."""
 CHANGE_INTERVAL_S: Final = 1.0
 CHANGES_BURST: Final = 256
 """After this many changes, an owner's new topics are requested only once per `CHANGE_INTERVAL_S`."""

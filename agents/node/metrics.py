@@ -214,7 +214,10 @@ class MetricsTracker:
         )
 
     def _job_of(self, allocation: str) -> JobMetrics:
-        """Return the metrics of an allocation's job. If all places are held by running jobs, they are not kept."""
+        """Return the metrics of an allocation's job.
+
+        If `JOBS_MAX` recently active jobs are tracked already, the result is a throwaway that is never reported.
+        """
         key, now_ns = allocation.rpartition(".")[0], self._now_ns()
         job = self._jobs.get(key)
         if job is None:

@@ -39,7 +39,7 @@ class Mark(NamedTuple):
     earliest: float = 0.0
     latest: float = 0.0
     checksum: int = 0
-    """Of the last bytes before `end`. It shows whether the file was truncated and has grown again."""
+    """A checksum of the last bytes before `end`. It shows whether the file was truncated and has grown again."""
 
 
 def last_checked(data_dir: str | os.PathLike[str]) -> float:

@@ -40,7 +40,7 @@ class VolumeFiles(Protocol):
 
 
 class LocalVolumes:
-    """The prestart hook that makes sure that an attempt gets the very volumes that the cluster means.
+    """The prestart hook that creates an attempt's new local volumes, and delays it while one is missing.
 
     Args:
         node: The node's ID.

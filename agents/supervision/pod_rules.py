@@ -51,7 +51,7 @@ class Member(Struct, frozen=True):
     """How its newest run ended, if it has."""
     wants_restart: bool
     history: History
-    """It includes the newest run only with `wants_restart`."""
+    """The container's earlier runs. The newest run is included only with `wants_restart`."""
 
     @property
     def is_regular(self) -> bool:

@@ -108,7 +108,7 @@ class Step(
 
     @property
     def selectors(self) -> list[str]:
-        """All selectors that the step uses. An example stands in for ``trigger``."""
+        """All selectors that the step uses. ``trigger`` is replaced by an example of a selector."""
         return [selector for _, selector in self.selector_fields]
 
     @property
@@ -134,7 +134,7 @@ class Step(
 
     @property
     def reach(self) -> list[str]:
-        """Like `selectors`, but the whole system stands in for a subject that can only be one of its members."""
+        """Like `selectors`, but for a log or sync trigger, ``trigger`` becomes ``job:*``: any member of the system."""
         return (self.aimed_at("job:*") if self.on in (LOG, SYNC) else self).selectors
 
     def map_selectors(self, change: Callable[[str], str]) -> Step:

@@ -1,4 +1,4 @@
-"""Say what is wrong with a scenario's fields, and on which line of its file."""
+"""Describe the errors in a scenario's fields, with their line numbers in the file."""
 
 from __future__ import annotations
 

@@ -33,7 +33,7 @@ DURATION_MS_MAX: Final = 1_800_000
 FIRST_MS: Final = 500
 """In a long run no fault starts earlier, so that the load has written something that can be lost."""
 SUITE_FIRST_MS: Final = 3000
-"""The same for a suite. Unlike clients, its drivers start only with the load."""
+"""`FIRST_MS` for a suite. It is later because, unlike clients, a suite's drivers start only with the load."""
 FIRST_PERCENT_MAX: Final = 5
 OVERRUN_MS: Final = 1000
 """How long a fault may outlast the scenario's duration, so that one which starts at its end meets some load."""

@@ -27,7 +27,7 @@ from chaos.verdict.stalls import now_s
 FAIL_CODE: Final = 111
 EXCERPT_LENGTH_MAX: Final = 200
 STDERR_LENGTH_MAX: Final = 1000
-"""For each operation."""
+"""How much of a program's standard error is kept for each operation."""
 COMMAND_SLACK_S: Final = 0.5
 """A command's own timeout must expire first, because only that one returns the command's error output."""
 

@@ -28,7 +28,7 @@ POLL_S: Final = 2.0
 TRIGGER_POLL_S: Final = 0.05
 FINISH_TIMEOUT_S: Final = 15.0
 PAGES_PER_POLL: Final = 4
-"""For each attempt, so that reading a noisy member does not take the CPU from the experiment."""
+"""The most log pages that one poll reads of an attempt, so that a noisy member cannot starve the experiment of CPU."""
 PAGES_MAX: Final = 1000
 PAGE_LINES: Final = 5000
 READERS_MAX: Final = 8

@@ -14,7 +14,10 @@ from chaos.redaction import hide
 from chaos.verdict import crash_logs
 
 SIGNS_MAX: Final = 40
-"""Of one kind, for each container. The first and the last are kept, so a noisy start cannot hide a later crash."""
+"""The most signs of one kind that are kept for a container.
+
+The first and the last are kept, so a noisy start cannot hide a later crash.
+"""
 LINE_LENGTH_MAX: Final = 1000
 EXIT_REPORT_S: Final = 2.0
 """A worker whose exit is logged this soon after a panic has died of it."""

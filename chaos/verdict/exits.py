@@ -83,7 +83,7 @@ class Container(TypedDict, total=False):
 
 
 class Job(Container, total=False):
-    """The same for a job, which also specifies its main container."""
+    """The fields of a job's specification that the rules read. A job also specifies its main container."""
 
     kind: str
     replicas: int

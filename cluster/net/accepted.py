@@ -31,7 +31,10 @@ from cluster.runtime.clock import Pacer
 TURNS_PER_ITERATION: Final = 4
 """How many reads, requests and closes of anonymous connections a port handles in one event loop iteration."""
 AGENT_TURNS_PER_ITERATION: Final = 128
-"""The same for the reads and closes of agents. Heartbeats must get through even when iterations are long."""
+"""How many reads and closes of agents' connections a port handles in one event loop iteration.
+
+Heartbeats must get through even when iterations are long.
+"""
 TURN_BYTES: Final = 1024
 """The most that one turn reads. It holds the head of a normal request, or 37 key updates."""
 WATCHED_MAX: Final = 1024

@@ -64,9 +64,9 @@ def node_affinity_mask(nodes_meta: NodeMetadata, request: PlacementRequest) -> M
 def spread_filters(nodes_meta: NodeMetadata, request: PlacementRequest, workloads: WorkloadIndex) -> list[DomainFilter]:
     """Return the filters of the request's hard topology spread constraints.
 
-    A domain may always take back as many workloads as the job holds places in it, just as Kubernetes does not move a
-    restarting pod. The skew may have grown meanwhile, such as by a new node that is full. The job's held places would
-    then keep each other empty.
+    A domain always admits as many workloads as the job has placeholders in it, just as Kubernetes does not move a
+    restarting pod. The skew may have grown meanwhile, for example through a new node that is full. Without this rule,
+    the job's placeholders would keep each other from being used.
     """
     new, nodes = request.incoming, _spread_nodes(nodes_meta, request)
     unfilled = workloads.unfilled_places(new)

@@ -72,7 +72,7 @@ class Step(Struct, frozen=True):
     resumes: bool = False
     """All allocations are ready, so the rollout waits for none of them and its deadline starts again."""
     tied: bool = False
-    """The allocations in `moved` are tied to their node, and were stopped without waiting for replacements."""
+    """The allocations in `moved` can run only on their node, so they were stopped without waiting for replacements."""
     unready: tuple[int, ...] = ()
     """The first few allocations, surge allocations included, that have the newest revision and are not ready."""
     has_ready_new: bool = False
@@ -193,7 +193,7 @@ def on_trial(update: UpdatePolicy, updated: int) -> UpdatePolicy:
 def _surge(update: UpdatePolicy, count: int, waiting: int, passes: NDArray[np.bool_], ready: NDArray[np.bool_]) -> int:
     """Return how many surge allocations a job of `count` replicas needs, while `waiting` of them wait to be stopped.
 
-    Existing ones stay as long as they stand in for a replica that is not ready.
+    An existing surge allocation stays as long as it makes up for a replica that is not ready.
     """
     surge, wanted, spare = len(ready) - count, min(update.surge_max, waiting), _count(ready) - count
     if surge <= wanted:

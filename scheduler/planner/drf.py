@@ -49,7 +49,7 @@ class NamespaceShares:
         return self._namespaces.usage.combined(namespace, self._in_flight)
 
     def _take_off_own(self, usage: Usage, job: JobRecord, ordinals: Iterable[int]) -> None:
-        """Subtract the quota that the state already charges for planned allocations."""
+        """Subtract from `usage` the quota that these planned allocations reuse, so that it does not count twice."""
         for ordinal in ordinals if self._namespaces.has_quota(job.namespace) else ():
             usage.add(job.namespace, places.common(self._placeholders.own_quota(job, ordinal), job.usage), -1)
 
@@ -62,7 +62,7 @@ class NamespaceShares:
     def quota_left(self, job: JobRecord, held: Amounts | None = None, ordinals: Iterable[int] = ()) -> int | None:
         """Return how many more allocations of the job its quota allows, or None if no quota applies.
 
-        `held` counts as used. What the `ordinals` may take of the charged quota counts as free.
+        `held` counts as used. The charged quota that `ordinals` may reuse, such as their placeholders', counts as free.
         """
         if not self._limited:
             return None
@@ -73,7 +73,7 @@ class NamespaceShares:
         return self._namespaces.quota_left(job.namespace, job.usage, used)
 
     def recount(self) -> None:
-        """Read the planned allocations again."""
+        """Discard the cached usage of the planned allocations, so that the next use computes it again."""
         self._in_flight = None
 
     def charge_nominated(self, job: JobRecord, ordinals: Sequence[int]) -> bool:

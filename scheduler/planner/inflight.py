@@ -28,7 +28,7 @@ class InFlightPlacement(Assumption, frozen=True):
     version: int
     """The job's version when the placement was assumed."""
     inherited: Place = NOTHING
-    """What the assumption leaves out, because the state charges it to the allocation already."""
+    """The resources that the allocation already has on the node. They are charged, so the assumption omits them."""
 
     def is_valid(self) -> bool:
         """Return whether the job is unchanged and the allocation is still pending."""
@@ -152,7 +152,7 @@ class InFlightTracker:
         return self._state.store.placeholders.inherited_on(entry.record, entry.ordinal, entry.slot)
 
     def beyond_own(self, entry: InFlightPlacement) -> InFlightPlacement:
-        """Return an assumption for only that part of a placement which the state does not charge to it already."""
+        """Return an assumption for a placement, less the resources that its allocation already has on the node."""
         inherited = self._inherited(entry)
         if not inherited:
             return entry

@@ -23,10 +23,10 @@ class LowerNominations:
         self._scope = scope
         self._tracker = tracker
         self._hidden: list[tuple[int, list[int], ExitStack]] = []
-        """(priority, slots, what restores them), lowest priority first."""
+        """(priority, slots, a stack whose exit restores the assumptions), lowest priority first."""
 
     def hide(self, keys: Iterable[AttemptKey], below: int) -> None:
-        """Take back those of these tracked placements whose priority is lower than `below`."""
+        """Lift the assumptions of the tracked placements in `keys` whose priority is lower than `below`."""
         by_priority: dict[int, dict[AttemptKey, InFlightPlacement]] = {}
         for key in keys:
             entry = self._tracker.get(key)

@@ -19,7 +19,7 @@ The code uses these terms:
     hold       capacity that a pending allocation waits for (`scheduler.state.capacity` lists the kinds)
     nominated  of an allocation: it has a hold on a node, and waits for the victims of its preemption to exit
     assume     subtract a placement or a hold from the cached free capacity, so that the next decision sees it
-    lift       take an assumption back for a while, for a job that its hold does not bind
+    lift       undo an assumption temporarily, for a job that may ignore the hold behind it
     lend       release a placeholder for a while, for a job that may take it. The state counts it as used
     withheld   of an assumption: it takes capacity, but nothing will run there yet, so it satisfies no pod affinity
 
@@ -37,9 +37,9 @@ A cycle:
 
 Step 4 starts in `_schedule_job`, and has four variants. Read `_place_allocations` first: it is the ordinary one.
 `_place_gang` places all members or none. `_place_pinned` is for allocations that are bound to a node, for example by a
-local volume. `_place_successors` is for allocations that inherit a place or quota.
+local volume. `_place_successors` is for allocations that can reuse their own placeholders or quota.
 
-A replacement that waits while its old copy runs is only nominated. Its rollout then finds the place, and reserves it.
+A replacement that waits while its old copy runs is only nominated. Its rollout then reserves the capacity.
 
 Preemption takes two plans. The first names the victims, and apply stops them and nominates the allocation. A later
 cycle proposes the actual placement.
@@ -120,7 +120,7 @@ _RETIRED_PER_DECISION: Final = 4
 _PENALTIES_PER_DECISION: Final = 256
 """Penalising this many nodes costs as much as one decision."""
 _LOANS_PER_DECISION: Final = 4
-"""Lending this many placeholders costs as much as one decision."""
+"""Releasing this many placeholders for a job's turn costs as much as one decision."""
 MOVE_SEARCHES_MAX: Final = 64
 """How often one cycle may search in vain for another node for a nominated allocation. The next cycle continues."""
 _DECISIONS_PER_MOVE_SEARCH: Final = 8
@@ -180,7 +180,7 @@ class SchedulingCycle:
         """By priority, the nominated allocations and gangs whose victims have exited."""
         self._planned_slots: dict[int, None] = {}
         self._planned_namespaces: dict[str, None] = {}
-        """Where this cycle has chosen a node for an allocation."""
+        """The namespaces of the allocations for which this cycle has chosen a node."""
         self._nominees: dict[int, dict[JobRecord, list[Placement]]] = {}
         """By priority and job, the nominations that still wait for their victims."""
         self._foreign_nominees: dict[str, None] = {}
@@ -188,11 +188,11 @@ class SchedulingCycle:
         self._without_free_node: dict[Hashable, None] = {}
         """The feasibility keys of the nominated jobs for which no node has room."""
         self._returning: dict[int, int] = {}
-        """By slot, how many allocations of the current job fit in the places that are lent to it."""
+        """By slot, how many allocations of the current job fit in its own resources that `_lending` has released."""
         self._successors: Collection[int] = ()
-        """The allocations of the current job that did not fit with what they inherit, and so will not without it."""
+        """The current job's allocations that did not fit even with their own placeholders, and are not tried again."""
         self._may_give_up = True
-        """False while the current job has yet to try further placeholders, and must not preempt."""
+        """False until the job's last try in `Placeholders.loans`. Before that, it neither preempts nor is blocked."""
         self._blocked_count = 0
         planner.blocked_evals.expire()
 
@@ -529,7 +529,7 @@ class SchedulingCycle:
         return next(self._state.store.revisions.among(job, self._planner.tracker.of(job.id)), None) is not None
 
     def _still_reserved(self) -> list[Assumption]:
-        """Return the assumptions of the reservations that are not lent to the current job."""
+        """Return the assumptions of the reservations that still apply: those not lifted for the current job."""
         reserved = (assumption for _, assumptions in self._reserved for assumption in assumptions)
         return [assumption for assumption in reserved if id(assumption) in self._scope.withheld]
 
@@ -557,13 +557,13 @@ class SchedulingCycle:
         self._may_give_up = True
 
     def _lending_for_turn(self, job: JobRecord) -> AbstractContextManager[None]:
-        """Lend a job its shared places. The members of a gang may also change places with each other."""
+        """Treat a job's shared placeholders as free for its turn and, for a gang, those of its pending members."""
         members = job.pending.ordinals() if job.spec.gang else ()
         return self._lending(job, members, self._state.store.placeholders.shared(job))
 
     @contextmanager
     def _lending(self, job: JobRecord, ordinals: Sequence[int], others: Sequence[Charge]) -> Iterator[None]:
-        """Show the own places of these allocations, and other placeholders, as free inside the context."""
+        """Like `Placeholders.lent`, but also update the cached free capacity of the nodes, and `_returning`."""
         store, cache, returning = self._state.store, self.table.cache, self._returning
         with store.placeholders.lent(job, ordinals, others):
             if slots := store.placeholders.ledger.trial_slots():
@@ -614,19 +614,22 @@ class SchedulingCycle:
         return any(not binds(Waiter.of(reservation), job, self._now_ms) for reservation, _ in self._reserved)
 
     def _quota_held_against(self, job: JobRecord) -> Amounts:
-        """Return the quota that the job must leave to system jobs that any replica can place."""
+        """Return the quota that the job must leave free for pending system jobs that already fit."""
         store, planner = self._state.store, self._planner
         if not store.namespaces.has_quota(job.namespace) or (job.spec.gang and store.placeholders.has(job)):
             return {}
         return planner.system_claims.quota_against(store, job, planner.tracker.of, self.table.view.present)
 
     def _with_own_quota(self, job: JobRecord) -> list[int]:
-        """Return the first ready allocations whose placement frees quota."""
+        """Return up to `FAIR_SHARE` ready allocations that can reuse quota which is already charged to them."""
         own_quota = self._state.store.placeholders.own_quota
         return list(islice((ordinal for _, ordinal in self._unplaced(job) if own_quota(job, ordinal)), FAIR_SHARE))
 
     def _find_successors(self, job: JobRecord, held: Amounts) -> list[int]:
-        """Return the ready allocations that inherit a place, or quota that they need."""
+        """Return the ready allocations that have resources of their own to reuse, such as a placeholder.
+
+        If the namespace has no quota left, the allocations that can reuse their own quota are included.
+        """
         placeholders = self._state.store.placeholders
         owners = job.pending.ready() if job.replaces else placeholders.owners(job)
         ordinals = [one for one in owners if job.pending.is_ready(one) and placeholders.has_place(job, one)]
@@ -652,7 +655,7 @@ class SchedulingCycle:
         return len(self.placements) > placed_before
 
     def _place_successor(self, job: JobRecord, key: AttemptKey, ordinal: int) -> bool:
-        """Place an allocation with its own place lent to it, there or elsewhere. Return whether it fitted."""
+        """Place an allocation on any node, with its own placeholders counted as free. Return whether it fitted."""
         request, returning = self._request_for(job), Standing.RETURNING
         with self._lending(job, (ordinal,), ()), self._backfilling(job, dict.fromkeys(self._returning, returning)):
             within = gang.excluding(self.table, self._closed_nodes(job))
@@ -679,7 +682,7 @@ class SchedulingCycle:
         return True
 
     def _node_rule(self, job: JobRecord, ordinal: int) -> VolumeRule:
-        """Return where its volumes, or being part of a system job, let an allocation run."""
+        """Return the rule that restricts an allocation's node, because of its volumes or its system job."""
         store = self._state.store
         rule = store.volumes.rule(claims_of(job.spec.workload, ordinal))
         node = store.nodes.names[job.system_slots[ordinal]] if job.is_system else rule.node
@@ -818,7 +821,10 @@ class SchedulingCycle:
         return list(slots[counts == 0].tolist())
 
     def _room_beside_system_jobs(self, job: JobRecord, slot: int | None = None) -> tuple[Int64s, Int64s] | None:
-        """Return the nodes on which system jobs go before the job, and how many of its allocations fit beside them."""
+        """Return (slots, counts): the nodes that system jobs claim, and how many allocations still fit on each.
+
+        None means that no claim binds the job.
+        """
         claimed = self._planner.system_claims.against(self._state.store, job, self._planner.tracker.of, slot)
         if claimed is None:
             return None
@@ -924,7 +930,11 @@ class SchedulingCycle:
                 self._mark_unschedulable(job, request)
 
     def _return_gang(self, job: JobRecord, keys: dict[int, AttemptKey]) -> bool:
-        """Try to return a gang to its own places on nodes with holds, and no more than these. Say if it worked."""
+        """Try to place a gang on the resources that it kept, and return whether all members fitted.
+
+        This applies only if some of those nodes have holds. Each of them takes no more members than `_returning`
+        allows.
+        """
         contested = [slot for slot in self._returning if slot in self._state.store.holds.on]
         if not contested:
             return False
@@ -1024,7 +1034,10 @@ class SchedulingCycle:
     def _choice(
         self, rule: Rule, picker: NodePicker, ordinal: int, slot: int | None, penalties: Mapping[int, int]
     ) -> Choice | None:
-        """Return the record of a pick that is not assumed yet, or None if it gets none."""
+        """Return the recorded reason for picking `slot`, or None if no reason is recorded for this allocation.
+
+        Call it before the placement is assumed.
+        """
         if slot is None or ordinal >= RECORDED_PER_JOB:
             return None
         if rule not in ("score", "gang"):

@@ -60,7 +60,7 @@ class RunningWorkload(Struct, frozen=True):
     started: int = 0
     """The start time. Among equal priorities, later ones are preempted first."""
     group: str = ""
-    """Its group in the `WorkloadIndex`."""
+    """The workload's group in the `WorkloadIndex`."""
 
 
 class Budget(Struct, frozen=True):
@@ -699,7 +699,7 @@ def _smallest(shortfall: Int64s) -> Int64s:
 
 
 def _with_capacity(nodes: Mask, left: Int64s, freed: Int64s, need: Sequence[tuple[int, int]]) -> Mask:
-    """Return those `nodes` on which the (resource, amount) pairs fit into `left` plus `freed`."""
+    """Narrow the mask `nodes` to where each (resource, amount) of `need` fits into `left` plus `freed`."""
     for resource, amount in need:
         nodes = nodes & (left[resource] + freed[resource] >= amount)
     return nodes

@@ -173,12 +173,12 @@ class SystemClaims:
         return has_changed
 
     def admitting(self, store: StateStore, job: JobRecord) -> tuple[JobRecord, ...]:
-        """Return the system jobs that precede a job only where they fit at once."""
+        """Return the system jobs whose claims bind a job only on the nodes where the system job already fits."""
         preceding = (other for other in self._by_job if binds(store, other, job))
         return tuple(other for other in preceding if not binds(store, other, job, fits_now=False))
 
     def lent_slots(self, store: StateStore, job: JobRecord) -> list[int]:
-        """Return the nodes on which a job may take the capacity that a system job is collecting."""
+        """Return the nodes on which a job may ignore a system job's claim, because that job does not fit yet."""
         slots: list[int] = []
         for other in self.admitting(store, job):
             claims = self._by_job[other]

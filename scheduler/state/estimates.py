@@ -38,7 +38,7 @@ class Estimates:
         return *self._nodes.vector(self._attempts.need(row)), gpus.thousandths * len(gpus.devices) if gpus else 0
 
     def free(self, slot: int) -> list[int]:
-        """Like `need`, for what no attempt is allocated on a node. Placeholders last too briefly for a forecast."""
+        """Like `need`, for a node's unallocated capacity. Placeholders last too briefly to count in a forecast."""
         nodes = self._nodes
         amounts = zip(nodes.capacities.allocatable[slot], nodes.allocated, strict=True)
         gpus = sum(nodes.gpus.free_of(slot)) + nodes.held_gpus[slot] if nodes.entries[slot].gpus.count else 0

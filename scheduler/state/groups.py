@@ -4,7 +4,7 @@ A job is one `WorkloadGroup`. While an update changes its labels or its pod affi
 of its own. Otherwise a release that adds anti-affinity would keep an old copy, or its neighbour, from restarting.
 
 The attempts and the placeholder of an allocation are in the same group. So a copy that is stopping for an update stands
-for its successor, and the place that it leaves already has the new rules.
+for its successor, and the placeholder that it leaves already has the new rules.
 """
 
 from __future__ import annotations
@@ -32,7 +32,10 @@ class RevisionGroups(Struct, frozen=True):
     placeholders: Placeholders
 
     def count(self, job: JobRecord, slots: Mapping[int, int], number: int) -> None:
-        """Follow a change of a stored job's `per_node` by `number`, for attempts that are given as slots by ordinal."""
+        """Add `number` to the workload counts of these attempts' groups. `slots` maps their ordinals to nodes.
+
+        Call this when a stored job's `per_node` changes.
+        """
         if not len(job.groups):
             self.jobs.workloads.record_change(job.id, slots.values(), number)
             return

@@ -84,7 +84,7 @@ class AllocationRevisions(Struct, frozen=True):
         return self._record(job, self.of(job, ordinal)) if job.has_revisions else job
 
     def planned(self, job: JobRecord, ordinal: int) -> JobRecord:
-        """Like `record`, but return the record of the replacements if the allocation has one that waits."""
+        """Like `record`, but for an allocation in `RolloutProgress.queued`, return the `replacing` record."""
         return self.replacing(job.stored) if self._is_queued(job, ordinal) else self.record(job, ordinal)
 
     def _is_queued(self, job: JobRecord, ordinal: int) -> bool:
@@ -109,7 +109,10 @@ class AllocationRevisions(Struct, frozen=True):
         return record
 
     def waiting(self, job: JobRecord) -> list[JobRecord]:
-        """Return the record of each revision with pending allocations, oldest first. That one has probably served."""
+        """Return the record of each revision with pending allocations, followed by that of any queued replacements.
+
+        The oldest revision comes first, because it has probably served before.
+        """
         if not job.has_revisions:
             return [job]
         records = [self._record(job, revision) for revision in self._pending_revisions(job)]

@@ -19,7 +19,7 @@ from scheduler.state.tables.volumes import claims_of
 
 
 def tie(store: StateStore, job: JobRecord, ordinal: int, node: str) -> str:
-    """Return what ties an allocation to the node, such as ``its nodeSelector``, or ""."""
+    """Return the reason why an allocation can run only on this node, such as ``its nodeSelector``, or ""."""
     for volume in claims_of(job.spec.workload, ordinal):
         if (row := store.volumes.named.get(volume)) is not None and row.node == node:
             return "its local volume"
@@ -30,9 +30,9 @@ def tie(store: StateStore, job: JobRecord, ordinal: int, node: str) -> str:
 
 
 def node_of_sharers(store: StateStore, job: JobRecord) -> str:
-    """Return the node to which its volumes tie a Compose service that shares a new volume with `job`, or "".
+    """Return the node on which `job` must create a new volume that it shares with another Compose service, or "".
 
-    If `job` bound the new volume to another node, that job could never run again.
+    That is the node of the other service's existing volumes. On any other node, that service could never run again.
     """
     workload = job.spec.workload
     # A Compose service is recognised by its container volume, which holds the container's own files.
@@ -65,7 +65,10 @@ def _names_only(term: NodeTerm, node: str) -> bool:
 
 
 def tie_through_affinity(job: JobRecord, tied: Iterable[JobRecord]) -> str:
-    """Like `tie`, for a job that must share a node with one of the `tied` jobs, which run nowhere else."""
+    """Return the reason why a job cannot move if it has a required pod affinity to one of the `tied` jobs, or "".
+
+    `tied` has the jobs that can run only on this node. See `tie`.
+    """
     terms = [term for term in job.spec.rules.pod_affinity.required if term.topology_key == NODE_LABEL]
     for other in tied if terms else ():
         if term_matches(terms[0], job.namespace, other.namespace, other.group.labels, constraints.namespace_labels):

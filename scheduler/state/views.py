@@ -80,7 +80,7 @@ _FEW: Final = 32
 """Up to this many allocations, a Python loop is faster than NumPy. Most jobs are this small."""
 _DRAINS_NAMED: Final = 8
 _TIED_JOBS_COMPARED: Final = 32
-"""How many tied jobs the pod affinity of each displaced job is matched against."""
+"""The most jobs that can run only on a draining node against which a displaced job's pod affinity is matched."""
 _POOL_NODES_LISTED: Final = 100
 """The most node names listed for a pool."""
 

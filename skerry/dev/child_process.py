@@ -178,7 +178,10 @@ class Child:
 
     @property
     def state(self) -> ProcessState:
-        """It is "stopped" if a fault has ended it or is shutting it down, and "exited" if it ended otherwise."""
+        """The state of the process.
+
+        That is "stopped" if a fault has ended it or is shutting it down, and "exited" if it ended otherwise.
+        """
         if not self.running:
             return "stopped" if self.awaits_restart else "exited"
         if self.awaits_restart and not self.paused:

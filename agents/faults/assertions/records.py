@@ -16,7 +16,7 @@ from msgspec import Struct
 TEXT_BYTES_MAX: Final = 2000
 COMMANDS_BYTES_MAX: Final = 16_000
 RECORDS_MAX: Final = 3000
-"""For each outcome, so that a flood of other assertions leaves room for the violations."""
+"""The most records for each outcome, so that a flood of other assertions leaves room for the violations."""
 _OTHER_EVENT: Final = re.compile(rb'\s*\{\s*"[^"]*"')
 
 AssertionKind = Literal["always", "alwaysOrUnreachable", "unreachable", "sometimes", "reachable"]
@@ -74,7 +74,7 @@ class _Assertion(Struct, frozen=True):
     skerry_commands: tuple[str, ...] = ()
 
     def meaning(self) -> tuple[AssertionKind, Outcome]:
-        """Return its kind, and its outcome if it was hit."""
+        """Return the assertion's kind, and the outcome that applies if the assertion was hit."""
         if self.assert_type == "reachability":
             return ("reachable", "held") if self.must_hit else ("unreachable", "violated")
         if self.assert_type == "sometimes":

@@ -25,7 +25,7 @@ from agents.sandboxer.linux import syscalls
 
 CRASH_SIGNALS: Final = (signal.SIGSEGV, signal.SIGABRT, signal.SIGBUS, signal.SIGILL, signal.SIGFPE)
 RING_BYTES: Final = 256 << 10
-"""For each CPU. A fork or an exit takes 32 bytes."""
+"""The size of each CPU's ring buffer. A fork or an exit takes 32 bytes."""
 
 _ONLINE_CPUS: Final = Path("/sys/devices/system/cpu/online")
 _ATTRIBUTES: Final = struct.Struct("=IIQQQ8xQ44xi")

@@ -19,7 +19,7 @@ LIST_TIMEOUT_S: Final = 5.0
 LEASE_S: Final = 30.0
 WATCHES_MAX: Final = 256
 CRASHES_MAX: Final = 1000
-"""For each namespace, between two requests."""
+"""The most crashes that are recorded for a namespace between two requests."""
 PID_REUSE_S: Final = 10.0
 """How long after a main process has exited its PID is taken to be still its own."""
 

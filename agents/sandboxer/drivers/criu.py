@@ -57,7 +57,7 @@ _PIPES: Final = "pipes.json"
 
 
 class CriuDriver:
-    """Run ``oci`` workloads so that they can be checkpointed, unless they are tied to their node."""
+    """Run ``oci`` workloads so that they can be checkpointed, unless they cannot leave their node."""
 
     migration_method = "criu"
 

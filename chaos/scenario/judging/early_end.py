@@ -33,7 +33,7 @@ from cluster.trace_codes import NoteCode
 
 POLL_S: Final = 1.0
 CPU_SHARE_MAX: Final = 0.02
-"""Of one core. A long history or log is judged less often."""
+"""The share of one core that the watch may use. A long history or log is therefore judged less often."""
 _ASSUMED: Final = "this may yet happen"
 _WORST_STEP: Final = {"status": "failed", "text": _ASSUMED, "lasted_ms": 10**15}
 """The outcome of a step that began before anything else, and has only just failed."""

@@ -482,7 +482,7 @@ class _Drain:
         self._empty: set[tuple[Process, str]] = set()
         """Each consumer with each key that it has found empty in this round."""
         self._delivering: set[tuple[Process, str]] = set()
-        """Likewise, if its last successful dequeue of this round returned a message."""
+        """Each consumer with each key whose last successful dequeue in this round returned a message."""
         # The deadline may be shorter than the time for which a broker hides a message. `settle` replaces this guess.
         is_settled = self._pool.clients.settle is not None or self._pool.clients.settle_s
         self._redelivery_s = self._pool.clients.settle_s if is_settled else REDELIVERY_S

@@ -54,7 +54,7 @@ class Message(Struct, eq=False):
     """The ranges that have not arrived, if others have."""
     retransmissions: int = 0
     retransmission_ip_id: int = 0
-    """Of the first retransmission. A socket numbers its packets, so this tells copies from the original."""
+    """The IP ID of the first retransmission. A socket numbers its packets, so this tells copies from the original."""
     needed_retransmission: bool = False
     exceeds_mtu: bool = False
     """True for a batch of datagrams. A single large datagram leaves in fragments."""

@@ -18,7 +18,7 @@ from agents.capture.protocol import Frontend, Interval, Record
 from chaos.trace.packets.model import Address, CaptureInfo, Sighting
 
 REMEMBERED_MAX: Final = 65_536
-"""For each of: calls in flight, masqueraded flows and fragmented datagrams."""
+"""The size limit of each of three tables: calls in flight, masqueraded flows and fragmented datagrams."""
 _SYN, _MORE_FRAGMENTS = 0x02, 0x20
 
 _Recent = OrderedDict[bytes, None]

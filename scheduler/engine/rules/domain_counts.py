@@ -153,7 +153,7 @@ class CountQuery(Struct, frozen=True):
     """If set, the places that jobs share among their workloads count too, apart from those of this job."""
 
     def counts_shared(self, job: str) -> bool:
-        """Return whether a job's shared places count."""
+        """Return whether a job's shared placeholders count for this query."""
         return self.shared_except not in (None, job)
 
 
@@ -201,14 +201,14 @@ class ExtraWorkloads(Protocol):
 
 
 class Returning(Struct, frozen=True):
-    """The held places that are lent to their own job. Both counters are by slot."""
+    """The placeholders that are released while their own job is being placed. Both counters are by slot."""
 
     incoming: object
     """The job's `IncomingWorkload`."""
     group: str
     places: Counter[int]
     planned_before: Counter[int]
-    """The group's hypothetical and assumed workloads when the loan began."""
+    """The group's hypothetical and assumed workloads when the placeholders were released."""
 
 
 class WorkloadIndex:
@@ -229,9 +229,9 @@ class WorkloadIndex:
         self._hypothetical: dict[str, dict[int, int]] = {}
         """Hypothetical workloads, which the groups do not count: job -> slot -> number."""
         self._held: dict[str, NodeCounts] = {}
-        """By job, the places that are held for its workloads."""
+        """By job, the placeholders that belong to one of its allocations."""
         self._shared: dict[str, NodeCounts] = {}
-        """The same for places that any workload of the job may take. They must not repel these."""
+        """By job, the placeholders that any of its allocations may take. They must not repel that job's workloads."""
         self._counters: dict[Hashable, DomainCounter] = {}
         self._cells = 0
         self._counters_by_job: dict[str, list[tuple[DomainCounter, int]]] = {}
@@ -420,7 +420,7 @@ class WorkloadIndex:
 
     @contextmanager
     def returning_to(self, incoming: object, group: str, slots: Sequence[int]) -> Iterator[None]:
-        """Record inside the context that a job's held places on these nodes are lent to the job itself."""
+        """Record inside the context that a job's placeholders on these nodes are released for the job itself."""
         before = self._returning
         if slots:
             places = Counter(slots)
@@ -432,7 +432,7 @@ class WorkloadIndex:
             self._returning = before
 
     def unfilled_places(self, incoming: object) -> Mapping[int, int]:
-        """Return by slot how many places are lent to a job, less the workloads that were planned for it since."""
+        """Return by slot how many of a job's placeholders are released, less the workloads planned for it since."""
         returning = self._returning
         if returning is None or returning.incoming is not incoming:
             return {}

@@ -24,7 +24,7 @@ from scheduler.state.views import cluster_view, request_for
 
 WAIT_HOURS_MAX: Final = 48
 RUN_HOURS_MAX: Final = 24
-"""Of a longer job, only this many hours are compared."""
+"""The most hours of a job's run time whose carbon intensity is compared."""
 SITES_COMPARED_MAX: Final = 16
 TRIES_MAX: Final = 8
 """How many of the cleanest hours are checked for free capacity."""

@@ -64,7 +64,7 @@ class ServicePort(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True,
     """Also publish the service on this port of every node."""
 
     def target(self, ports: Iterable[PortMapping]) -> PortMapping | None:
-        """Return the one of a workload's ports that receives this port's traffic, if any."""
+        """Return the workload port among `ports` that receives this service port's traffic, if any."""
         wanted = self.target_port or self.port
         return next((p for p in ports if p.protocol == self.protocol and wanted in (p.container_port, p.name)), None)
 

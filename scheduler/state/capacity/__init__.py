@@ -1,8 +1,19 @@
-"""Who may use which capacity: what a job had, and what a job waits for.
+"""Decide which job may use capacity that no running attempt uses, or that is about to be freed.
 
 Capacity that a job *had*, or has reserved for a replacement, is a *placeholder*. It is charged in the same tables as a
 running attempt, so every placement rule sees it without special code. Capacity that a job *waits for* is often still in
-use, and cannot be charged. The job has a *hold* on it, and one predicate says whom that binds (`Precedence.binds`).
+use, and cannot be charged. The job has a *hold* on it, which *binds* the jobs that must not use it.
+
+These terms recur in the package:
+
+    place     the resources that one allocation takes on a node: amounts, devices, ports, an address and volumes
+    charge    count a place as used in the node, namespace and volume tables
+    lend      treat a charged place as free while one job's placement is checked
+    claim     the part of a hold that another job must leave free
+    slot      a node's index in the node table
+    ordinal   an allocation's index in its job
+    row       an attempt's index in the attempt table
+    pinned    can run on only one node (`JobRecord.is_pinned`)
 
 A higher priority goes before all of these. Within one priority, the order is:
 
@@ -22,7 +33,7 @@ The modules are:
     replacements   reserves a replacement's place before an update stops the old copy
     holds          the table of nominations, bookings and reservations
     system_claims  derives the claims of system jobs
-    precedence     whom holds and claims bind, and so what is free for a job
+    precedence     which jobs a hold or a claim binds, and so what is free for a job
     spare          how much of a node a waiting job will need
     free           a working copy of one node's free capacity
 """

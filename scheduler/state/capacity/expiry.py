@@ -24,7 +24,10 @@ RULES_WAIT_MS: Final = 300_000
 def unused(
     store: StateStore, now_ms: int, excluded_nodes: Callable[[StateStore, JobRecord], list[int]]
 ) -> Iterator[tuple[JobRecord, list[Placeholder]]]:
-    """Yield each job with its placeholders to release at a Unix time. `excluded_nodes` returns those it must avoid."""
+    """Yield each job with its placeholders to release at a Unix time.
+
+    `excluded_nodes` returns the nodes that a job must avoid.
+    """
     excluded = cache(partial(excluded_nodes, store))
     for number in sorted(store.placeholders.by_job):
         job = store.jobs.by_number[number]

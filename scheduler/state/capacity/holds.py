@@ -1,7 +1,7 @@
 """The table of holds: capacity on a node that a pending allocation waits for.
 
-Policies elsewhere decide when to create a hold, and `precedence` says whom it binds. A reservation is EASY backfilling
-(Lifka, JSSPP 1995). Bookings are conservative backfilling (Mu'alem and Feitelson, IEEE TPDS 2001).
+Policies elsewhere decide when to create a hold, and `precedence` says which jobs must respect it. A reservation is EASY
+backfilling (Lifka, JSSPP 1995). Bookings are conservative backfilling (Mu'alem and Feitelson, IEEE TPDS 2001).
 
 Holds are validated when they are read. Releasing one at every change of its job, node or quota would be easy to forget.
 """
@@ -62,7 +62,7 @@ class Hold(Struct, frozen=True, gc=False, array_like=True):
     """The Unix time at which a reservation was made."""
     inherited_from: int = NONE
     amounts: tuple[tuple[str, int], ...] = ()
-    """Only the restart holds in a backup of 0.3.0 have these two. See `Retention.convert_holds`."""
+    """This and `inherited_from` are set only in the restart holds of a 0.3.0 backup. See `Retention.convert_holds`."""
     cooldown_ms: int = 0
     """The length of the `Cooldown` that begins when a reservation's job is placed."""
 

@@ -4,8 +4,9 @@ A placeholder belongs to one allocation, or is *shared* by its job's allocations
 ends two allocations that have no successor, and the reverse update starts two that have no predecessor. Capacity and
 quota are kept in separate placeholders, because a successor may have to use another node.
 
-An allocation may take its own placeholders, its job's shared ones, and those of lower priorities. Whoever checks a
-placement *lends* it these, and then runs the usual checks. `retention` decides when placeholders begin and end.
+An allocation may take its own placeholders, its job's shared ones, and those of lower priorities. To check a placement,
+the caller releases these temporarily (`Placeholders.lent`), and then runs the usual checks. `retention` decides when
+placeholders begin and end.
 """
 
 from __future__ import annotations
@@ -29,9 +30,9 @@ from scheduler.state.tables.allocations import NONE
 from scheduler.state.tables.jobs import JobRecord
 
 LENT_MAX: Final = 256
-"""A search of all nodes is lent at most this many shared placeholders, and as many of lower priorities."""
+"""The most shared placeholders that a search of all nodes treats as free. It also caps those of lower priorities."""
 LENT_FIRST: Final = 8
-"""How many shared placeholders the first search is lent."""
+"""How many shared placeholders the first, cheap search treats as free. See `Placeholders.loans`."""
 
 K = TypeVar("K")
 Key = tuple[int, int, int]
@@ -39,7 +40,7 @@ Key = tuple[int, int, int]
 
 
 class Placeholder(Struct, frozen=True, gc=False, array_like=True):
-    """A place that stays charged to a job."""
+    """Resources on one node, or quota, that stay charged to a job while no attempt uses them."""
 
     slot: int
     """The node, or `NONE` for quota."""
@@ -48,13 +49,16 @@ class Placeholder(Struct, frozen=True, gc=False, array_like=True):
     place: dict[str, int]
     priority: int
     version: int
-    """The version of the job to whose needs it was last cut."""
+    """The job version whose requests `place` was last trimmed to."""
     count: int
-    """The fewest allocations that the job has run at once since it had the place. Further ones were added."""
+    """The job's lowest number of concurrent allocations since it got these resources.
+
+    An allocation with this ordinal or a higher one was added later.
+    """
     since_ms: int
     """The Unix time from which it expires: its last change, or the job's last update if that is later."""
     is_charged: bool = True
-    """False while an allocation that can run nowhere else waits to get its own place back."""
+    """False while the resources are unavailable to a pinned allocation, which waits for this node."""
 
     @property
     def key(self) -> Key:
@@ -72,11 +76,11 @@ class Placeholders:
         self.on: dict[int, dict[Key, Placeholder]] = {}
         """By slot."""
         self.sharing: dict[int, dict[int, Placeholder]] = {}
-        """By job number and slot, the shared ones."""
+        """The shared placeholders, by job number and slot."""
         self.uncharged_on: dict[int, dict[Key, Placeholder]] = {}
-        """By slot, those that are not charged."""
+        """The placeholders that are not charged, by slot."""
         self._by_priority: dict[int, dict[Key, Placeholder]] = {}
-        """Those that are charged to a node."""
+        """The placeholders that are charged to a node, by priority."""
         self._quota: dict[int, Usage] = {}
         """The held quota by priority."""
         self._jobs, self._nodes, self._attempts, self._namespaces = tables
@@ -185,7 +189,10 @@ class Placeholders:
         return max(self.of(job, ordinal), default=NONE)
 
     def holder(self, placeholder: Placeholder) -> str:
-        """Return the id of a placeholder's allocation. For a shared one, that is a pending one if any ran there."""
+        """Return the ID of the allocation that a placeholder is kept for.
+
+        For a shared placeholder, that is a pending allocation that last ran on its node, or else the job's ID.
+        """
         job = self._jobs.by_number[placeholder.job]
         if placeholder.ordinal != SHARED:
             return job.allocation(placeholder.ordinal)
@@ -212,12 +219,18 @@ class Placeholders:
     # What an allocation may take
 
     def inherited(self, job: JobRecord, ordinal: int) -> list[Charge]:
-        """Return an allocation's own places on nodes. A replacement that waits also has that of its running copy."""
+        """Return the node resources that an allocation's next attempt may reuse.
+
+        These are its own charged placeholders and, for a queued replacement, the resources of the running attempt.
+        """
         own = [self.charge_of(one) for one in self.of(job, ordinal).values() if one.is_charged and one.slot != NONE]
         return [*own, self.ledger.of_attempt(job.newest_row(ordinal))] if self._has_running_copy(job, ordinal) else own
 
     def members_on(self, job: JobRecord, slot: int) -> list[int]:
-        """Return a gang's pending members that have a place on a node. They may change places with each other."""
+        """Return a gang's pending members that have a placeholder or an attempt on a node.
+
+        The members of a gang may use each other's resources.
+        """
         if not job.spec.gang:
             return []
         attempts = self._attempts
@@ -226,7 +239,7 @@ class Placeholders:
         return sorted(filter(job.pending.__contains__, dict.fromkeys(ordinals)))
 
     def has_place(self, job: JobRecord, ordinal: int) -> bool:
-        """Return whether an allocation has `inherited` anything."""
+        """Return whether `inherited` is not empty for an allocation."""
         own = self.of(job, ordinal).values()
         return any(one.is_charged and one.slot != NONE for one in own) or self._has_running_copy(job, ordinal)
 
@@ -242,11 +255,14 @@ class Placeholders:
         return place
 
     def _shared_with(self, job: JobRecord) -> Mapping[int, Placeholder]:
-        """Return the shared placeholders by slot. A replacement that waits gets none: stopped copies come first."""
+        """Return a job's shared placeholders by slot.
+
+        A queued replacement gets none, because the allocations that have already stopped need them first.
+        """
         return {} if job.replaces else self.of(job, SHARED)
 
     def shared(self, job: JobRecord, slot: int | None = None) -> list[Charge]:
-        """Return the job's shared placeholder on one node, or its largest on all nodes."""
+        """Return the job's shared placeholder on one node or, without `slot`, its `LENT_MAX` largest ones."""
         by_slot = self._shared_with(job)
         found = by_slot.values() if slot is None else filter(None, [by_slot.get(slot)])
         on_nodes = (one for one in found if one.slot != NONE)
@@ -254,9 +270,10 @@ class Placeholders:
         return list(map(self.charge_of, largest))
 
     def loans(self, job: JobRecord) -> Iterator[tuple[list[Charge], bool]]:
-        """Yield the placeholders with which a planner tries to place a job, each time with whether it is the last try.
+        """Yield (placeholders to treat as free, is the last try) for each of a planner's tries to place a job.
 
-        Lending takes time, so a few of the job's shared places come first, then all, then those of lower priorities.
+        Releasing placeholders costs time. So the tries use a few of the job's shared placeholders, then up to
+        `LENT_MAX` of them, and then also the placeholders of lower priorities.
         """
         if len(self._shared_with(job)) > LENT_FIRST:
             on_nodes = (one for one in self.of(job, SHARED).values() if one.slot != NONE)
@@ -268,7 +285,7 @@ class Placeholders:
             yield [*shared, *self.lower(job)], True
 
     def has_more_shared_than_lent(self, job: JobRecord) -> bool:
-        """Return whether a job may have room of its own that a search with `shared` does not show."""
+        """Return whether a job has more shared placeholders on nodes than `shared` returns."""
         by_slot = self._shared_with(job)
         return len(by_slot) - (NONE in by_slot) > LENT_MAX
 
@@ -283,7 +300,7 @@ class Placeholders:
 
     @contextmanager
     def lent(self, job: JobRecord, ordinals: Iterable[int], others: Iterable[Charge] = ()) -> Iterator[None]:
-        """Release the own places of these allocations, and other placeholders, inside the context."""
+        """Inside the context, treat as free the `inherited` resources of these allocations, and `others`."""
         with self.ledger.trial(), ExitStack() as stack:
             has_own = job.replaces or self.has(job)
             own = [charge for ordinal in ordinals for charge in self.inherited(job, ordinal)] if has_own else []
@@ -318,7 +335,10 @@ class Placeholders:
         return balance
 
     def free_part(self, job: JobRecord, slot: int, place: Place) -> Place:
-        """Return the part of a place, or of quota, that could be charged now. Lower priorities must give up quota."""
+        """Return the part of a place, or of quota, that could be charged now.
+
+        Quota that is held by placeholders of lower priorities counts as free.
+        """
         if slot != NONE:
             return self.ledger.free_part(job, slot, place)
         lower = self.held_quota(job.namespace, below=job.spec.priority)

@@ -1,4 +1,4 @@
-"""Describe what an allocation takes on its node, and charge that to the tables without an attempt.
+"""Represent the resources that an allocation takes on its node, and charge them without a running attempt.
 
 A *place* counts everything under one kind of key, so that places can be added, subtracted and compared:
 
@@ -40,7 +40,7 @@ from scheduler.state.tables.nodes import NodeTable
 from scheduler.state.tables.volumes import VolumeTable, claims_of
 
 Place = Mapping[str, int]
-"""It has no zeros."""
+"""Resource amounts by key, as listed in the module's docstring. A key whose amount is zero is left out."""
 NOTHING: Final[Place] = {}
 SHARED: Final = -2
 """The ordinal of a place that belongs to its job as a whole."""
@@ -56,12 +56,12 @@ def plus(place: Place, other: Place) -> Place:
 
 
 def minus(place: Place, other: Place) -> Place:
-    """Return what a place has beyond another."""
+    """Subtract `other` from `place`, and drop the keys whose result is not positive."""
     return {key: amount - other.get(key, 0) for key, amount in place.items() if amount > other.get(key, 0)}
 
 
 def common(place: Place, other: Place) -> Place:
-    """Return what both places have."""
+    """Return the intersection of two places: the smaller amount of each key that both have."""
     return {key: min(amount, other[key]) for key, amount in place.items() if key in other}
 
 
@@ -76,7 +76,7 @@ def times(place: Place, count: int) -> Place:
 
 
 def total(place: Place, kind: str) -> int:
-    """Add up one kind of key, such as `GPU`."""
+    """Return the sum of the amounts whose keys start with `kind`, such as `GPU`."""
     return sum(amount for key, amount in place.items() if key.startswith(kind))
 
 
@@ -92,7 +92,10 @@ def with_devices(place: Place, gpus: GpuShare | None, cpus: Sequence[int]) -> Pl
 
 
 def useful_part(place: Place, job: JobRecord, ordinal: int, count: int = 1) -> Place:
-    """Cut a place down to what `count` allocations can use. Any device may be the right one, so all of them stay."""
+    """Return the part of a place that `count` allocations of a job could use.
+
+    If the job requests GPUs or exclusive CPUs, all such devices are kept, because any of them may be chosen.
+    """
     kinds = (GPU,) * bool(job.spec.gpu_thousandths) + (CPU,) * bool(job.exclusive_cpus)
     devices = {key: amount for key, amount in place.items() if key.startswith(kinds)}
     return {**common(place, times(requested(job, ordinal), count)), **devices}
@@ -104,7 +107,7 @@ def without(place: Place, *kinds: str) -> Place:
 
 
 def fit_count(place: Place, job: JobRecord, limit: int) -> int:
-    """Return for how many allocations of a job a place has the amounts, GPUs and ports, up to `limit`."""
+    """Return how many allocations of a job fit in a place by amounts, GPUs and ports, up to `limit`."""
     if not place:
         return 0
     counts = [place.get(name, 0) // amount for name, amount in amounts_by_name(job.need, 0).items()]
@@ -135,14 +138,17 @@ class Charge(Struct, frozen=True, gc=False):
     row: int = NONE
     """The live attempt that has the place, if any."""
     runs: bool = False
-    """Whether it stands for a running copy. A placeholder repels other workloads, but satisfies no affinity."""
+    """Whether the charge counts as a running workload. If not, it counts for anti-affinity, but not for affinity."""
 
 
 Tables = tuple[JobTable, NodeTable, AttemptTable, NamespaceTable]
 
 
 class Ledger:
-    """Charges places to the tables, for good or for the length of a `trial`."""
+    """Charge places to the node, namespace and volume tables, permanently or until the end of a `trial`.
+
+    To *lend* a place is to release it for one trial, so that the ordinary placement checks see it as free.
+    """
 
     def __init__(self, tables: Tables, volumes: VolumeTable) -> None:
         self._jobs, self._nodes, self._attempts, self._namespaces = tables
@@ -165,7 +171,7 @@ class Ledger:
         return Charge(job, ordinal, attempts.node[row], place, row, runs=True)
 
     def suffice(self, rows: Int64s, job: JobRecord) -> Mask:
-        """Return which of a job's live attempts have all that an allocation of the record's revision needs."""
+        """Return which of the live attempts in `rows` already have all the resources that `job`'s revision requests."""
         versions, suffices = self._attempts.version.gather(rows), np.zeros(len(rows), dtype=bool)
         unknown = ~suffices
         while unknown.any():  # the attempts of one version are alike, and there are few versions
@@ -251,7 +257,7 @@ class Ledger:
 
     @contextmanager
     def trial(self) -> Iterator[None]:
-        """Undo every `lend` and `assume` at the end of the context. They change no replicated data."""
+        """Open a what-if scope: every `lend` and `assume` is undone on exit, so no replicated data changes."""
         changes: dict[Hashable, tuple[Charge, int]] = {}
         self._trials.append(changes)
         try:
@@ -281,7 +287,10 @@ class Ledger:
 
     @contextmanager
     def suspended(self, slot: int) -> Iterator[None]:
-        """Undo the open trials on one node inside the context. What is lent to one job is not free for the others."""
+        """Undo the open trials on one node inside the context.
+
+        This shows the node as other jobs see it: a place that was released for one job's check is not free for them.
+        """
         trials = self._trials
         changes = [change for changes in trials for change in changes.values() if change[0].slot == slot]
         self._trials = [{key: change for key, change in kept.items() if change[0].slot != slot} for kept in trials]

@@ -1,4 +1,4 @@
-"""Decide whom a job that waits for capacity keeps out, and so what is free on a node for an allocation.
+"""Decide which jobs must respect a hold, and so how much of a node is free for an allocation.
 
 `Precedence.binds` is the one predicate for all kinds of hold. The package's introduction has its rules as a table.
 `available_to` turns the holds that bind a job into claims, and subtracts them from the node's free capacity. Every
@@ -38,13 +38,13 @@ Nominations = list[tuple[JobRecord, Hold]]
 
 
 class Standing(Enum):
-    """What entitles an allocation to one node."""
+    """The right that an allocation already has to one node. It exempts the allocation from some holds there."""
 
     NONE = "none"
     BOOKED = "booked"
     NOMINATED = "nominated"
     RETURNING = "returning"
-    """It fits in the place that its job had there, and so takes nothing from anyone."""
+    """The allocation fits in the resources that its job still has on the node, so it delays no other job."""
 
 
 class Waiter(Struct, frozen=True):
@@ -55,7 +55,7 @@ class Waiter(Struct, frozen=True):
     start_ms: int = 0
     """The Unix time from which a reservation needs its capacity, or 0."""
     fits_now: bool = False
-    """Whether a system job waits for nothing but its planner."""
+    """Whether a system job's allocation fits already, and only has to be placed by its planner."""
 
     @classmethod
     def of(cls, reservation: Reservation) -> Waiter:
@@ -64,7 +64,7 @@ class Waiter(Struct, frozen=True):
 
 
 def is_stalled_before(gang: JobRecord, job: JobRecord) -> bool:
-    """Return whether a gang is incomplete, and a job may therefore not count on its end.
+    """Return whether `job` must not wait for `gang` to finish, because the gang is incomplete.
 
     The gang cannot finish without more capacity, which the job's claim might deny it. Between two incomplete gangs, a
     requeue decides.
@@ -119,7 +119,7 @@ class Precedence:
         return standing is Standing.NONE and self._respects_system_job(job, waiter)
 
     def standing(self, job: JobRecord, ordinal: int, slot: int, count: int = 1) -> Standing:
-        """Return what entitles an allocation, or `count` members of a gang, to a node."""
+        """Return the `Standing` of an allocation, or of `count` members of a gang, on a node."""
         ordinals = job.pending.ordinals() if job.spec.gang and ordinal in job.pending else (ordinal,)
         if self.room(job, ordinals, slot) >= count:
             return Standing.RETURNING
@@ -131,7 +131,8 @@ class Precedence:
     def room(self, job: JobRecord, ordinals: Collection[int], slot: int) -> int:
         """Return how many allocations fit on a node without taking anything that another job waits for.
 
-        They have the job's shared place and the own places of `ordinals`, and may grow into what no hold claims.
+        They may use the job's shared placeholder and the `inherited` resources of `ordinals`. If these are not empty
+        and the node has holds, they may also use the free capacity that no hold claims.
         """
         place = self._placeholders.place_of(job, SHARED, slot)
         for ordinal in ordinals:
@@ -157,7 +158,11 @@ class Precedence:
         return {name: total - used for name, total, used in amounts if total > used}
 
     def _may_backfill(self, job: JobRecord, waiter: Waiter, now_ms: int) -> bool:
-        """Return whether a job has the reservation, ends before it starts, is booked ahead, or is admitted."""
+        """Return whether a job may use reserved capacity.
+
+        It may if the reservation is its own, if its estimate ends before the reservation starts, if its bookings bind
+        the waiting job, or if `admits_service` allows it.
+        """
         if _is_same_revision(job, waiter.job):
             return True
         if job.is_system or not job.spec.estimate_ms:
@@ -201,9 +206,10 @@ class Precedence:
         return outranks
 
     def _respects_bookings(self, job: JobRecord, holder: JobRecord) -> bool:
-        """Within one priority, only a job without a due time whose namespace has a smaller share does not.
+        """Return whether a job must respect the bookings of `holder`, whose priority is at least as high.
 
-        Nor does an available job: without a quorum, bookings are neither used nor updated.
+        At the same priority, a job without a due time is exempt if its namespace has the smaller dominant share. A job
+        with ``consistency: available`` is always exempt: without a quorum, bookings are neither used nor updated.
         """
         if job.spec.is_available or holder is job:
             return False
@@ -212,9 +218,10 @@ class Precedence:
         return job.number in self._holds.due_ms or self._share(holder.namespace) <= self._share(job.namespace)
 
     def _respects_system_job(self, job: JobRecord, waiter: Waiter) -> bool:
-        """A service may use what a system job is still collecting, for a replacement or a surge allocation.
+        """Return whether a job must respect the claim of a pending system job.
 
-        At a lower priority, the system job must be able to take the capacity back.
+        While the system job does not fit yet, a service may use the capacity for a replacement or a surge allocation. A
+        service of lower priority may do so only if the system job can preempt it.
         """
         is_lower = job.spec.priority < waiter.job.spec.priority
         if job.is_system or job.spec.workload.kind != "service" or waiter.fits_now:
@@ -281,7 +288,7 @@ class Precedence:
         return fitting
 
     def keeps_out_nominees(self, placeholder: Placeholder) -> bool:
-        """Return whether a placeholder, now that it is charged, is in the way of nominations that go before it."""
+        """Return whether a placeholder that was just charged blocks a nomination that takes precedence over it."""
         # One that had lost its place does not take it back from its own priority either.
         above = placeholder.priority if placeholder.is_charged else placeholder.priority - 1
         nominations = self._holds.nominated_on(placeholder.slot)
@@ -353,8 +360,9 @@ class Precedence:
     ) -> int:
         """Return how many allocations, up to `limit`, fit on a node beside `claims` once `leaving` has ended.
 
-        Nominations count. Bookings pass, and a new reservation would replace the current one. The placeholder of batch
-        work passes too, but not while its job needs more: it might be waiting for what this job has reserved.
+        Nominations count as used. Bookings do not, because they are temporary, and neither does a reservation, which a
+        new one would replace. A batch job's placeholder counts as free unless that job needs more capacity to start: it
+        might be waiting for what this job has reserved.
         """
         placeholders, passing = self._placeholders, []
         for one in placeholders.on.get(slot, {}).values():
@@ -380,7 +388,7 @@ class Precedence:
             raise
 
     def claim_beyond_own(self, job: JobRecord, ordinal: int, slot: int) -> Claim:
-        """Like `claim_of`, less what is charged to the allocation on a node already."""
+        """Return the claim for one allocation, less the resources that it already has on the node."""
         claim, own = self.claim_of(job), self._placeholders.inherited_on(job, ordinal, slot)
         if not own:
             return claim

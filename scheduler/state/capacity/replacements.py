@@ -36,9 +36,12 @@ from scheduler.state.tables.volumes import claims_of
 from scheduler.state.views import cluster_view, request_for
 
 STEP_MAX: Final = 128
-"""For how many copies one log entry looks for places. Those that inherit all that they need do not count."""
+"""The most replacements for which one log entry searches. Those that fit in their old resources do not count."""
 TOGETHER_MAX: Final = 1024
-"""The same for `Recreate`, which has only one step. A larger one is reserved by node, and `_changes_only_amounts`."""
+"""The most replacements that are searched one by one for `Recreate`, which replaces all in one step.
+
+A larger job reserves a total on each node, which works only if the update `_changes_only_amounts`.
+"""
 FAILED_SEARCHES_MAX: Final = 4
 """After this many searches of all nodes have failed, further copies try only their own nodes."""
 NODES_MAX: Final = 16
@@ -51,13 +54,13 @@ class Found(Struct, frozen=True):
     allowed: Int64s
     """The old allocations that may be replaced now."""
     waiting: list[int] = []
-    """Those whose replacements have no place."""
+    """The old allocations whose replacements fit nowhere."""
     growth: list[Charge] = []
-    """What must be reserved for the `allowed` ones, on nodes and of the quota."""
+    """The additional node resources and quota that must be reserved for the `allowed` allocations."""
 
 
 def reserve(store: StateStore, job: JobRecord, found: Found, stopped: Int64s, now_ms: int) -> None:
-    """Reserve the places of the allocations that were just `stopped`, and have their new revision."""
+    """Create placeholders for `found.growth`, for the allocations that a rollout has just `stopped`."""
     for charge in found.growth:
         if charge.ordinal in stopped or (charge.ordinal == SHARED and len(stopped)):
             store.retention.reserve(job, charge.ordinal, charge.slot, charge.place, now_ms)
@@ -125,7 +128,11 @@ def find_first(store: StateStore, job: JobRecord, slots: Iterable[int], now_ms: 
 
 
 def _substitutes(store: StateStore, job: JobRecord, search: _Search, ordinals: Int64s) -> Int64s:
-    """Add a few allocations that fit on their own nodes to a search, and return those that need no search."""
+    """Try other old allocations, because some that the rollout chose cannot be replaced yet.
+
+    Up to `STEP_MAX` that may fit on their current nodes are added to `search`. Return the allocations that need no
+    search, because their old resources suffice.
+    """
     needs_nothing = _need_nothing(store, job, ordinals)
     rest = ordinals[~needs_nothing]
     view, rows = cluster_view(store, ()), job.newest[rest]
@@ -140,7 +147,10 @@ def _substitutes(store: StateStore, job: JobRecord, search: _Search, ordinals: I
 
 
 def _find_all(store: StateStore, job: JobRecord, search: _Search, chosen: Int64s, rest: Int64s) -> Found:
-    """Find places for all copies of a `Recreate` or none. The `rest` of them need more than they inherit."""
+    """Find room for all replacements of a `Recreate` update, or for none.
+
+    `rest` is the part of `chosen` whose old resources may not suffice.
+    """
     needs_place = chosen if job.spec.gang or job.is_system else chosen[job.newest[chosen] != NONE]
     examined = (needs_place if len(needs_place) <= STEP_MAX else rest).tolist()
     if len(examined) > TOGETHER_MAX:
@@ -161,7 +171,7 @@ def _may_start_as_it_is(store: StateStore, job: JobRecord, ordinal: int) -> bool
 
 
 def is_too_large(job: JobRecord) -> bool:
-    """Return whether a job has too many copies that stop together for a search of their places."""
+    """Return whether a job uses `Recreate`, and has more than `TOGETHER_MAX` allocations."""
     return not job.spec.update.is_rolling and job.desired > TOGETHER_MAX
 
 
@@ -273,7 +283,7 @@ def nodes_with_room(store: StateStore, job: JobRecord, ordinal: int, freed: Int6
 
 
 class _Search:
-    """Places for replacements, each of which is charged while the next is looked for.
+    """A search for room for replacements. Each result is charged in a trial before the next one is searched.
 
     Attributes:
         added: The allocations that may be replaced.
@@ -314,7 +324,7 @@ class _Search:
             return self.add(ordinals, spare if self._may_use_shared else ())
 
     def charges_of(self, rows: Int64s) -> list[Charge]:
-        """Return the places and the quota that the first few of these attempts will leave when they have stopped."""
+        """Return the node resources and the quota that these attempts will free, for at most `STEP_MAX` of them."""
         attempts = self._store.attempts
         stopping = rows[attempts.awaited(rows)][:STEP_MAX].tolist()
         quota = [Charge(self._job, NONE, NONE, attempts.usage(row)) for row in stopping]
@@ -346,14 +356,17 @@ class _Search:
         return True
 
     def _regroup(self, had: dict[int, list[Charge]]) -> Iterator[Charge]:
-        """Yield the charges after which affinity and spread see these old places with the new labels and rules."""
+        """Yield the charges that make affinity and spread count the old attempts with the new labels and rules."""
         for charge in chain.from_iterable(had.values()):
             if COPY in charge.place and self._job.group_of(charge.ordinal) != self._job.id:
                 yield replace(charge, place={COPY: -1})
                 yield replace(charge, place={COPY: 1}, job=self._job)
 
     def _add_quota(self, found: list[Charge], had: dict[int, list[Charge]], spare: Place) -> bool:
-        """Return whether the quota allows the places that were found. If so, add it to them and to what was had."""
+        """Return whether the quota allows the placements in `found`.
+
+        If so, append the quota that they need to `found`, and the quota that they already have to `had`.
+        """
         job, placeholders = self._job, self._store.placeholders
         spare = places.plus(spare, placeholders.place_of(job, SHARED, NONE) if self._may_use_shared else NOTHING)
         balance = placeholders.quota_balance(job, had, {name: -amount for name, amount in spare.items()})
@@ -374,9 +387,10 @@ class _Search:
         return list(filter(None, found.values()))
 
     def _is_down_anyway(self, ordinal: int) -> bool:
-        """Return whether an allocation does not run, and would have no better chance with the revision that it has.
+        """Return whether an allocation may get the new revision although no room was found for it.
 
-        Otherwise it waits like a running one. It may be down for a moment only.
+        That is so if it does not run, and would have no better chance with its old revision. Otherwise it waits like a
+        running allocation, because it may be down for a moment only.
         """
         store, job, row = self._store, self._job, self._job.newest_row(ordinal)
         if store.is_live(row) and not store.attempts.lost_index[row]:
@@ -396,13 +410,16 @@ class _Search:
 
     @cached_property
     def _left_to_the_job(self) -> list[Charge]:
-        """The job's shared places and those of its stopping copies. An earlier update may have counted on them."""
+        """The job's shared placeholders, and the resources of its stopping attempts.
+
+        An earlier update may have counted on these.
+        """
         attempts, rows = self._store.attempts, self._job.newest[self._job.newest != NONE]
         stopping = rows[attempts.awaited(rows) & (attempts.stop_index.gather(rows) > 0)][:STEP_MAX].tolist()
         return [*self._store.placeholders.shared(self._job.stored), *map(self._ledger.of_attempt, stopping)]
 
     def _own_nodes(self, ordinal: int) -> list[int]:
-        """Return the nodes on which an allocation has or waits for a place."""
+        """Return the nodes to try first: those where an allocation has a placeholder, an attempt or a nomination."""
         store, job = self._store, self._job
         nominated = (hold for kind in NOMINATED for hold in store.holds.of(job.number, kind) if hold.ordinal == ordinal)
         own = [charge.slot for charge in store.placeholders.inherited(job, ordinal)]
@@ -446,7 +463,11 @@ class _Search:
 
 
 def _growth(found: Sequence[Charge], had: dict[int, list[Charge]], surplus: Sequence[Charge]) -> Iterator[Charge]:
-    """Yield what each new place needs beyond the allocation's old one, and beyond what the others leave unused."""
+    """Yield the resources that must be reserved for each placement in `found`.
+
+    That is the placement, less the allocation's old resources in `had`, less what the other old attempts and `surplus`
+    leave unused on that node.
+    """
     own = {ordinal: places.by_slot(charges) for ordinal, charges in had.items()}
     unused = places.by_slot([*surplus, *(charge for charges in had.values() for charge in charges)])
     for charge in found:

@@ -41,11 +41,11 @@ from scheduler.state.tables.allocations import NONE
 from scheduler.state.tables.jobs import JobRecord
 
 OWNERS_MAX: Final = 1024
-"""A job with more allocations shares their places, which adds them up by node and makes its updates cheap."""
+"""A job with more allocations than this uses shared placeholders. One per node makes its updates cheap."""
 
 
 class Ended(Struct, frozen=True):
-    """What an attempt that is about to end may leave behind. Its row may be gone by then."""
+    """The resources and quota of an attempt, recorded before it ends, because its row may then be deleted."""
 
     charge: Charge
     quota: Place
@@ -68,12 +68,12 @@ class Retention:
         self._promised: dict[tuple[int, int], list[int]] = {}
         """Caches `_sharing_revisions` by job number and version for one command, which may end many attempts."""
         self._released: dict[str, None] = {}
-        """The jobs that `settle` has taken something from."""
+        """The IDs of the jobs that lost all or part of a placeholder during the current command."""
 
     # When an attempt ends
 
     def before_end(self, row: int) -> Ended | None:
-        """Describe a live attempt for `keep`, or return None if it leaves nothing."""
+        """Record a live attempt's resources for `keep`, or return None if no placeholder should follow it."""
         attempts = self._attempts
         job = self._jobs.by_number[attempts.job[row]]
         is_stopped = attempts.stop_index[row] > 0
@@ -98,7 +98,7 @@ class Retention:
         return _concurrency(self._jobs.spec_of(job, self._attempts.version[row]))
 
     def keep(self, ended: Ended, now_ms: int) -> dict[str, Any]:
-        """Keep what the job needs of an attempt that has just ended, and return the fields for its trace event."""
+        """Create the placeholders for an attempt that has just ended, and return the fields for its trace event."""
         job, ordinal, slot = ended.charge.job, ended.charge.ordinal, ended.charge.slot
         for where, place in ((slot, ended.charge.place), (NONE, ended.quota)):
             if place:
@@ -112,12 +112,15 @@ class Retention:
         return fields
 
     def keep_quota(self, job: JobRecord, row: int, now_ms: int) -> None:
-        """Share the quota of an attempt on a lost node that is no longer charged, and has no successor."""
+        """Move a lost attempt's quota into a shared placeholder. The attempt is uncharged, and has no successor."""
         if self._namespaces.has_quota(job.namespace) and not job.stopped:
             self._share(job, NONE, self._attempts.usage(row), self._count_of(job, row), now_ms)
 
     def will_be_kept_from(self, job: JobRecord, row: int) -> bool:
-        """Return whether a stopping attempt's place will pass to a new revision that `job` does not outrank."""
+        """Return whether a stopping attempt's resources will stay with its own job, out of reach of `job`.
+
+        They do if a new revision can use the node, and `job` does not have a higher priority.
+        """
         owner, attempts = self._jobs.by_number[self._attempts.job[row]], self._attempts
         if owner.stopped or owner.spec.priority < job.spec.priority or owner.newest_row(attempts.ordinal[row]) != row:
             return False
@@ -125,7 +128,10 @@ class Retention:
         return attempts.version[row] < successor.revision_start and self.suits(successor, attempts.node[row])
 
     def reserve(self, job: JobRecord, ordinal: int, slot: int, growth: Place, now_ms: int) -> None:
-        """Add to a placeholder on a node or the quota. What is not free is taken from the shared one."""
+        """Add `growth` to an allocation's placeholder on a node, or on the quota if `slot` is `NONE`.
+
+        The part that is not free is taken from the job's shared placeholder.
+        """
         placeholders = self._placeholders
         before = NONE if ordinal == SHARED else placeholders.slot_of(job, ordinal)
         if NONE not in (slot, before) and (before != slot or not placeholders.place_of(job, ordinal, slot)):
@@ -141,12 +147,12 @@ class Retention:
         self._add(self._new(job, ordinal, slot, growth, count, now_ms), shares_rest=True)
 
     def is_shared_spoken_for(self, job: JobRecord) -> bool:
-        """Return whether a replica that has a later revision but no place yet may count on what its siblings leave."""
+        """Return whether an updated replica that is not placed yet may still need the job's shared placeholders."""
         ordinals = self._promised_ordinals(job)
         return not all(self._has_all_it_needs(job, one) for one in ordinals[job.newest[ordinals] != NONE].tolist())
 
     def shares_with_earlier_revision(self, job: JobRecord) -> bool:
-        """Return whether a large job's shared places wait for replicas that an earlier update has stopped."""
+        """Return whether a large job keeps shared placeholders for replicas that an earlier update has stopped."""
         if job.wanted <= OWNERS_MAX or job.number not in self._placeholders.sharing:
             return False
         return bool((self._revisions.of_many(job, self._promised_ordinals(job)) < job.revision_start).any())
@@ -161,7 +167,10 @@ class Retention:
         return not has_others and not placeholders.any_below(job.spec.priority)
 
     def take_shared(self, job: JobRecord, slots: Mapping[int, int], now_ms: int) -> bool:
-        """Like `taking` for many placements of a plain job, given as slots by ordinal, if that is enough. Say if so."""
+        """Do the work of `taking` for many placements of a plain job at once. `slots` maps ordinals to nodes.
+
+        Return False, and change nothing, if the placements involve more than the job's shared placeholders on nodes.
+        """
         placeholders = self._placeholders
         if not self.takes_only_shared(job) or not placeholders.uncharged_on.keys().isdisjoint(slots.values()):
             return False
@@ -180,7 +189,10 @@ class Retention:
 
     @contextmanager
     def taking(self, job: JobRecord, ordinal: int, slot: int, now_ms: int) -> Iterator[list[int]]:
-        """Free the placeholders that a placement may take, and put back what it leaves. Append its row to the list."""
+        """Remove the placeholders that a placement may use, and restore what is left of them on exit.
+
+        Inside the context, the caller creates the attempt and appends its row to the yielded list.
+        """
         placeholders, stored = self._placeholders, job.stored
         shares_rest = bool(placeholders.of(job, SHARED)) or self._is_lost_and_outdated(job, ordinal)
         freed = self._own_in_reach(job, ordinal, slot)
@@ -234,7 +246,10 @@ class Retention:
         return placeholder
 
     def _add(self, added: Placeholder, *, shares_rest: bool = False) -> None:
-        """Add to a placeholder what its allocation needs of `added`."""
+        """Merge `added` into its allocation's placeholder, keeping only what the next attempt needs.
+
+        With `shares_rest`, the remainder goes to the job's shared placeholder.
+        """
         job, ordinal, slot = self._jobs.by_number[added.job], added.ordinal, added.slot
         if ordinal == SHARED:
             self._share(job, slot, added.place, added.count, added.since_ms)
@@ -263,7 +278,7 @@ class Retention:
         return rules != hard(self._jobs.spec_of(job, self._attempts.version[row]).rules.spread)
 
     def _was_reserved(self, job: JobRecord, ordinal: int) -> bool:
-        """Return whether an update has looked for an allocation's place. It does not if the job was stopped before."""
+        """Return whether an update searched for room for this allocation. It does not if the job was stopped before."""
         reserves = job.spec.workload.kind != "batch" and not job.spec.update.on_delete
         return reserves and (
             job.rollout.is_active or self._attempts.stop_index[job.newest_row(ordinal)] >= job.submitted_index
@@ -295,7 +310,10 @@ class Retention:
             self._nodes.altered[slot] = None
 
     def _sharing_revisions(self, job: JobRecord) -> Iterator[JobRecord]:
-        """Yield the records of the revisions for which the job keeps shared places: its newest, then those promised."""
+        """Yield the records of the revisions that may use the job's shared placeholders.
+
+        The newest comes first. The others are earlier revisions with which some replica has yet to be placed.
+        """
         yield job
         if not job.rollout.is_active:
             return
@@ -356,13 +374,13 @@ class Retention:
         return expects_attempt(self._revisions.record(job, ordinal), self._attempts, ordinal)
 
     def _starts_soon(self, job: JobRecord, placeholder: Placeholder) -> bool:
-        """Return whether an allocation waits neither for a delay, nor for siblings that may need its place."""
+        """Return whether an allocation waits neither for a delay, nor behind pending siblings that lack resources."""
         if placeholder.ordinal in job.pending:
             return job.delay.until_ms <= placeholder.since_ms
         return all(self.is_sufficient(job, one, self._placeholders.slot_of(job, one)) for one in job.pending.ordinals())
 
     def _put(self, placeholder: Placeholder) -> None:
-        """Store a placeholder, and charge it if it may be. If that is not certain, `settle` decides."""
+        """Store a placeholder, charged if it fits and its job can use the node. `settle` rechecks doubtful cases."""
         job, slot = self._revisions.record(self._jobs.by_number[placeholder.job], placeholder.ordinal), placeholder.slot
         fits = self._placeholders.free_part(job, slot, placeholder.place) == placeholder.place
         if placeholder.ordinal == SHARED or (slot == NONE and not fits):  # any part of it is of use
@@ -447,7 +465,7 @@ class Retention:
     def _sharers(self, job: JobRecord) -> Iterator[int]:
         """Yield the replicas that will be placed soon, and are entitled to the job's shared placeholders.
 
-        Those are the ones that have run, and the ones that an update added. A replica that never had room is not.
+        A replica is entitled if it has run before, or if an update added it. One that never fitted is not.
         """
         shared = self._placeholders.of(job, SHARED).values()
         if all(job.delay.until_ms > one.since_ms for one in shared):
@@ -486,7 +504,11 @@ class Retention:
         return places.fit_count(place, self._revisions.record(job, ordinal), 1) > 0
 
     def _to_be_placed(self, job: JobRecord) -> Iterator[int]:
-        """Yield the allocations that wait for their turn, or whose live attempts leave a successor no place."""
+        """Yield the allocations that will need a new placement, and may not fit in resources of their own.
+
+        These are the non-batch allocations without a live attempt, and those whose live attempt is about to be replaced
+        and has too few resources, or is on a node that the successor cannot use.
+        """
         attempts, is_batch = self._attempts, job.spec.workload.kind == "batch"
         ordinals = job.ordinals[: job.admitted if is_batch else job.desired]
         rows = job.newest[ordinals]

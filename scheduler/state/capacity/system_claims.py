@@ -51,7 +51,7 @@ def binds(store: StateStore, system_job: JobRecord, job: JobRecord, *, fits_now:
 
 
 def fits_now(store: StateStore, job: JobRecord, slot: int, claims: Mapping[JobRecord, Claim], now_ms: int) -> bool:
-    """Return whether a system job with one of a node's `claims` waits for nothing but its planner."""
+    """Return whether a system job with one of a node's `claims` fits already, and only has to be placed."""
     ordinal = job.ordinal_on[slot]
     with WorkingOn(job.id), store.placeholders.lent(job, (ordinal,), store.placeholders.lower(job, slot)):
         free = store.precedence.available_to(job, ordinal, slot, now_ms)
@@ -67,7 +67,7 @@ def respected_by(
     now_ms: int,
     standing: Standing = Standing.NONE,
 ) -> dict[JobRecord, Claim]:
-    """Return those of a node's claims that a job must leave alone."""
+    """Return the claims among `claims` whose capacity a job must not use."""
     waiters = (
         Waiter(HoldKind.SYSTEM, other, fits_now=fits_now(store, other, slot, claims, now_ms)) for other in claims
     )
@@ -108,7 +108,7 @@ def claims_on(
 
 
 def _ending_soon(store: StateStore, job: JobRecord, slot: int, now_ms: int) -> list[int]:
-    """Return the rows of the attempts on a node that are worth a system job's wait."""
+    """Return the rows of the attempts on a node that are stopping, can be preempted, or should end soon."""
     last_row = job.newest_row(job.ordinal_on[slot])
     since_ms = max(job.status.time_ms, 0 if last_row == NONE else store.attempts.ended_ms[last_row])
     return [
@@ -129,9 +129,10 @@ def _fits(store: StateStore, job: JobRecord, slot: int, earlier: Mapping[JobReco
 
 
 def without_spare(store: StateStore, slot: int, claims: Mapping[JobRecord, Claim]) -> dict[JobRecord, Claim]:
-    """Reduce a node's claims by what the work in their way will supply. See `scheduler.state.capacity.spare`.
+    """Reduce a node's claims by the capacity that ending attempts will free. See `scheduler.state.capacity.spare`.
 
-    Only one job can count on that work: the holder of a reservation, or else the first that does not fit yet.
+    Only one job can count on those attempts: the one with a reservation on the node, or else the first system job that
+    does not fit yet.
     """
     reduced, holds = dict(claims), store.holds
     if any(holds.on_node(slot, (HoldKind.RESERVATION,))):

@@ -44,7 +44,7 @@ V = TypeVar("V")
 
 DELTAS_KEPT: Final = 2048
 DELTA_ENTRIES_KEPT: Final = 100_000
-"""A reader that is further behind than either of these gets the full catalog."""
+"""A reader that is behind by more entries than this, or by more than `DELTAS_KEPT` deltas, gets the full catalog."""
 JOBS_LISTED_MAX: Final = 100
 
 
@@ -104,7 +104,7 @@ class CatalogFeed:
         self._full: Delta | None = None
         self._slots: dict[int, dict[int, None]] = {}
         self._names: dict[str, None] = {}
-        """What `advance` has yet to look at: nodes with the rows of their attempts, and jobs, services and policies."""
+        """The IDs of the changed jobs, services and policies that `advance` has yet to process."""
         self._asked: dict[str, None] = {}
         """The jobs in `_names` that have got their first subscriber."""
         self._on_node: dict[int, dict[int, Endpoint]] = {}
@@ -114,7 +114,7 @@ class CatalogFeed:
         self._canaries: dict[str, range] = {}
         """The job versions that canaries run, by the ID of each job that has an unpromoted rollout."""
         self._labels: dict[str, LabelPairs] = {}
-        """By job ID, the labels from which those of its endpoints were found to differ or not. Omitted if empty."""
+        """By job ID, the job's labels at the last update, in order to detect a change. Omitted if empty."""
 
     @property
     def is_stale(self) -> bool:

@@ -104,13 +104,19 @@ def job_topics(entry: JobEntry) -> Iterator[str]:
 
 
 class _Released(Struct):
-    """The addresses that one node has released, each with its last job, and how many more starts leave them free."""
+    """The addresses that one node has released.
+
+    `jobs` maps each address to the job that last had it. None is reused within the node's next `safe_starts` starts.
+    """
 
     safe_starts: int
     jobs: dict[str, str] = {}
 
     def is_reused(self, store: StateStore, slot: int) -> bool:
-        """Return whether another job has one already. The log does not see the starts of provisional attempts."""
+        """Return whether another job already has one of these addresses.
+
+        Counting starts would miss that, because the log does not see the starts of provisional attempts.
+        """
         for row in store.nodes.with_endpoints.get(slot, ()):
             previous = self.jobs.get(store.address_of(row))
             if previous is not None and previous != store.job_of(row).id:

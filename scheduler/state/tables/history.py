@@ -35,7 +35,7 @@ class PastVersion(Struct, frozen=True, gc=False, array_like=True):
     version: JobVersion
     until_us: int
     horizon_us: int
-    """The horizon of its namespace once it is the oldest version there."""
+    """What `JobHistory.horizon_us` returns for its namespace once this is the oldest version there."""
     size_bytes: int
 
     @property
@@ -63,7 +63,7 @@ class JobHistory:
         self.now_us = 0
         self._usage = usage
         self._horizon_us = 0
-        """The horizon of the namespaces that have no kept version."""
+        """What `horizon_us` returns for a namespace that has no kept version."""
         self._added = 0
         self._named: ChargedRows[PastVersion] = ChargedRows(
             PastVersion, lambda past: past.name, usage, lambda past: (past.namespace, {LIMIT: past.size_bytes})

@@ -154,11 +154,14 @@ class RolloutProgress(Struct, frozen=True, gc=False, array_like=True):
     revisions: tuple[tuple[int, int], ...] = ()
     """`JobRecord.revisions` in run-length encoding, as (revision, count)."""
     failing_ms: int = 0
-    """Since when allocations of the new revision fail to run or to fit through its own fault, or 0."""
+    """Since when the new revision's allocations fail to run or to fit because of that revision, or 0."""
     on_trial: bool = False
     """A scale-down has removed new allocations that were unproven. See `scheduler.model.rollout.on_trial`."""
     queued: tuple[int, ...] = ()
-    """The running copies that are next to be replaced, and whose replacements wait for a place like pending work."""
+    """The running allocations that are next to be replaced, but whose replacements fit nowhere yet.
+
+    Planners treat these replacements like pending allocations.
+    """
 
 
 class PeriodicRuns(Struct, frozen=True, gc=False, array_like=True):
@@ -523,12 +526,12 @@ class JobRecord(Struct, eq=False, gc=False):
 
     @property
     def is_pinned(self) -> bool:
-        """Whether each allocation may be bound to its own node, as a system job or by a local volume."""
+        """Whether each allocation may be able to run on only one node: in a system job, or with a local volume."""
         return self.is_system or has_local_volumes(self.spec.workload.task)
 
     @property
     def may_surge(self) -> bool:
-        """Whether a further copy can run beside the replicas, and stand in for any of them."""
+        """Whether an update may start an extra allocation beside the replicas, as ``maxSurge`` asks."""
         return not (self.is_pinned or self.spec.gang or self.spec.ordered or self.spec.kubernetes_kind == "StatefulSet")
 
     @property

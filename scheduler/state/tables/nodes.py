@@ -430,9 +430,9 @@ class NodeTable:
         self.allocated = [self.table.columns[name] for name in _USED]
         """What attempts are allocated. The amounts of extended resources are derived."""
         self.held = [Column() for _ in _SIZES]
-        """What placeholders are charged. `capacities` has the sum of both. See `scheduler.state.capacity`."""
+        """The amounts that placeholders keep, by resource and slot. `capacities` adds them to `allocated`."""
         self.held_gpus = Counter[int]()
-        """The same in thousandths of a GPU, by slot."""
+        """The thousandths of a GPU that placeholders keep, by slot."""
         self._held_addresses: dict[int, int] = {}
         self.altered: dict[int, None] = {}
         """The slots on which the current command may have changed which placeholders fit."""

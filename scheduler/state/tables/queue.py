@@ -148,7 +148,7 @@ class JobQueue:
     def update(self, job: str, priority: int, pending: PendingAllocations, *, replaces: bool = False) -> None:
         """Queue or dequeue a job. Call this whenever its pending allocations or its priority change.
 
-        A job that `replaces` has running copies whose replacements wait for a place.
+        `replaces` keeps the job queued for the replacements in `RolloutProgress.queued`, which are not pending.
         """
         queued_priority = self._priority.get(job)
         ready = replaces or pending.ready_count() > 0

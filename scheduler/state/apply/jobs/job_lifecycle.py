@@ -78,7 +78,10 @@ def submit(store: StateStore, index: int, command: SubmitJob) -> JobResult:
 
 
 def submitted_spec(store: StateStore, job: JobRecord | None, spec: ResolvedJob) -> ResolvedJob:
-    """Return what submitting `spec` makes of a job. An autoscaled service keeps its count, within the new bounds."""
+    """Return the specification that a submission of `spec` stores, with its pins and its number of replicas.
+
+    An autoscaled service keeps its count, within the new bounds.
+    """
     spec = pinning.with_pins(store, job, isolation.narrowed(store, spec))
     if job is None or job.stopped or job.spec.workload.kind != "service":
         return spec

@@ -62,7 +62,10 @@ def _follow_job(store: StateStore, job: JobRecord, index: int, now_ms: int) -> l
 
 
 def _uncharge_surplus(store: StateStore, job: JobRecord, index: int, now_ms: int) -> list[Change]:
-    """Stop charging the abandoned attempts that must stop and have no successor. Their job may share the quota."""
+    """Stop charging quota for the abandoned attempts that must stop and have no successor.
+
+    The job may keep that quota in a shared placeholder.
+    """
     if store.nodes.lost.keys().isdisjoint(job.per_node.keys()):
         return []  # every submission gets here, and reading its attempts costs far more
     attempts = store.attempts
@@ -231,7 +234,10 @@ def _outcome_by_count(store: StateStore, job: JobRecord, succeeded: Flags, faile
 
 
 def _is_met(rule: SuccessRule, below: NDArray[np.int64]) -> bool:
-    """`below[n]` is the number of successes among the indexes below n. The job may have been scaled down."""
+    """Return whether a success rule is met. `below[n]` is the number of successes among the indexes below n.
+
+    The rule may name indexes that a scale-down has removed.
+    """
     replicas = len(below) - 1
     ranges = rule.ranges(replicas)
     count = sum(int(below[min(span.stop, replicas)] - below[min(span.start, replicas)]) for span in ranges)

@@ -27,7 +27,7 @@ from scheduler.state.tables.jobs import (
 from scheduler.state.tables.volumes import claims_of
 
 NODES_MAX: Final = 64
-"""On how many nodes with free capacity the holds are evaluated."""
+"""The most nodes with free capacity whose holds are evaluated, in addition to one for each allocation."""
 _NODE_FAILURES: Final = (ExitReason.LOST, ExitReason.LEASE, ExitReason.NODE_FAULT, ExitReason.KILLED)
 
 
@@ -39,7 +39,8 @@ def is_automatic(job: JobRecord) -> bool:
 def last_stable(store: StateStore, job: JobRecord) -> Revision | None:
     """Return the newest earlier revision that was stable, unless it is of another kind of job.
 
-    If none ever was, as when a node was down, the first one that still has a ready allocation is the best there is.
+    If no revision ever became stable, for example because a node was down, use the oldest that still has a ready
+    allocation.
     """
     revisions = store.jobs.revisions.get(job.number) or ()
     stable = [revision for revision in revisions if revision.stable]
@@ -79,10 +80,10 @@ def is_at_fault(store: StateStore, job: JobRecord, step: Step, now_ms: int) -> b
 
 
 def undisturbed_since_ms(store: StateStore, job: JobRecord, unready: Sequence[int]) -> int:
-    """Return since when the revision has failed without being displaced, in Unix milliseconds, or 0 for all along.
+    """Return the Unix time in milliseconds from which failures count against the revision, or 0 for no limit.
 
-    An allocation may be displaced and placed again between two steps of the rollout. The time before that must not
-    count against the revision. But one allocation that fails undisturbed is proof enough.
+    An allocation may be displaced, such as by a drain, and placed again between two steps of the rollout. The time
+    before that must not count. One allocation that fails without having been displaced is enough.
     """
     failing = [ordinal for ordinal in unready if _fails_to_run(store, job, job.newest_row(ordinal))]
     times_ms = [_last_displaced_ms(store, job, ordinal) for ordinal in failing or unready]
@@ -95,7 +96,7 @@ def _last_displaced_ms(store: StateStore, job: JobRecord, ordinal: int) -> int:
 
 
 def _was_displaced(store: StateStore, job: JobRecord, row: int) -> bool:
-    """Return whether an attempt's node failed, or the current revision had to make way, as for a drain."""
+    """Return whether an attempt's node failed, or it had the current revision and was stopped, as by a drain."""
     attempts, end = store.attempts, store.attempts.exits.get(row)
     if end.reason in _NODE_FAILURES if end else attempts.lost_index[row]:
         return True
@@ -114,9 +115,9 @@ def _fails_to_run(store: StateStore, job: JobRecord, row: int) -> bool:
 
 
 def _fails_to_fit(store: StateStore, job: JobRecord, ordinals: Sequence[int], now_ms: int) -> bool:
-    """Return whether allocations have no places together, although they would with the previous revision.
+    """Return whether these allocations do not fit together, although the previous revision would fit.
 
-    Lost and cordoned nodes count as places, because it is not the revision's fault that they are missing.
+    Lost and cordoned nodes count as available, because it is not the revision's fault that they are missing.
     """
     revisions, placeholders, count = store.jobs.revisions.get(job.number), store.placeholders, len(ordinals)
     # A submission is rejected if the job alone exceeds the quota, so that has been lowered since.

@@ -35,9 +35,10 @@ def changed_nodes(store: StateStore, index: int, *, attempts_only: bool) -> list
 def follow_nodes(store: StateStore, job: JobRecord, slots: Iterable[int], index: int) -> None:
     """Give the job an allocation on each given node that should have one, and stop it on the other given nodes.
 
-    A rollout that has a place on none of the nodes that it selects is *stranded*, perhaps by a mistake. The job then
-    keeps its old nodes as well, so the first replacement finds no place and the rollout stalls. It also gets the nodes
-    that its stable revision accepts. Otherwise each drain would cost it a copy for good.
+    A rollout is *stranded* if the job has sufficient resources on none of the nodes that its new revision selects,
+    perhaps by a mistake. The job then keeps its old nodes as well, so the first replacement finds no room and the
+    rollout stalls. It also gets the nodes that its stable revision accepts. Otherwise each drain would cost it a copy
+    for good.
     """
     pins, selected = list(job.system_slots), selected_nodes(store, job.spec)
     is_stranded, fallback = False, None
@@ -95,7 +96,7 @@ def open_nodes(store: StateStore, job: JobRecord) -> Iterator[int]:
 
 
 def _has_place(store: StateStore, job: JobRecord, slot: int) -> bool:
-    """Return whether the job's allocation on a node runs, or has a place for its next attempt."""
+    """Return whether the job's allocation on a node has a live attempt or placeholder that meets its requests."""
     ordinal, retention = job.ordinal_on[slot], store.retention
     return retention.is_sufficient(job, ordinal, slot) and retention.matches(store.revisions.record(job, ordinal), slot)
 

@@ -124,7 +124,10 @@ def check_node_rules(
     *,
     prechecked: bool = False,
 ) -> Rejection | None:
-    """Like `check_rules` at a Unix time, without the quota. Placeholders count as used, unless they are lent."""
+    """Like `check_rules` at a Unix time, without the quota.
+
+    Placeholders count as used, unless the caller has released them with `Placeholders.lent`.
+    """
     return (
         check_node(store, job, placement)
         or (None if others is None else check_victims(store, job, placement))

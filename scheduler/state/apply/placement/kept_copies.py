@@ -29,7 +29,10 @@ from scheduler.state.tables.allocations import NONE
 
 
 def keep_copies(store: StateStore, slot: int, index: int) -> list[Change]:
-    """Keep the copies on a returning node that may be kept. Call it before its attempts are reset."""
+    """Keep the attempts on a returning node whose replacements have not started, and return the trace events.
+
+    Call this before the node's attempts are reset.
+    """
     changes = []
     for row in sorted(store.nodes.rows[slot]):
         with WorkingOn(store.job_of(row).id):

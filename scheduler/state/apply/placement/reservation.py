@@ -680,7 +680,7 @@ def _last_progress_ms(store: StateStore, job: JobRecord, ordinals: Sequence[int]
 
 
 def _may_be_placed(store: StateStore, job: JobRecord, ordinals: Sequence[int]) -> bool:
-    """Return whether free capacity would be of use to these allocations."""
+    """Return whether these allocations have quota and, for a gang, no member is still stopping."""
     if job.spec.gang and store.has_stopping_member(job):
         return False  # the reservation would cover only part of the gang
     return store.placeholders.has_quota(job, ordinals)
