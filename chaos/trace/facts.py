@@ -107,7 +107,7 @@ class Replaced(Struct, frozen=True):
 
 
 class Placed(Struct, frozen=True):
-    """These attempts, each as (allocation, epoch), were placed in the period."""
+    """The listed attempts, each as (allocation, epoch), were placed in the period."""
 
     since_s: float
     until_s: float
