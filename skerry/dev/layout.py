@@ -67,7 +67,7 @@ CPU_DEFAULT, MEMORY_DEFAULT = 1_000, 1 << 30
 REPLICAS_MAX = 9
 AGENTS_MAX = 64
 _Name = Annotated[str, Meta(pattern=r"^[a-z0-9-]+$(?!\n)")]
-"""The name of a replica or agent. It is restricted, because it becomes part of a path."""
+"""The name of a cluster, replica or agent. It is restricted, because it becomes part of a path."""
 
 
 class Replica(Struct, frozen=True):

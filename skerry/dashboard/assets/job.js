@@ -318,7 +318,7 @@ async function readOverview(job) {
 /** @type {Tab<Awaited<ReturnType<typeof readOverview>>>} */
 const overviewTab = {
   load: readOverview,
-  size: ({ explained }) => explained.nodes.length,
+  size: ({ explained }) => explained.nodes?.length ?? 0,
   view: (state, job, { network, explained, moves, usage, merges, scaling }) => [
     summaryCard(job),
     card(

@@ -204,7 +204,7 @@ function nodesCard(state, page) {
  */
 async function readNodes(state) {
   const isLarge = (state ?? await api('state')).status?.next_token;
-  const [page, { pools }, { sites }, scheduler] = await Promise.all([
+  const [page, { pools = [] }, { sites = [] }, scheduler] = await Promise.all([
     isLarge ? nodePager.load((query) => api(`nodes?${query}`), ({ nodes }) => nodes, { prefix: nodePrefix }) : null,
     api('pools').catch(() => ({ pools: [] })),
     api('sites').catch(() => ({ sites: [] })),
