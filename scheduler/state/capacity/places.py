@@ -92,10 +92,7 @@ def with_devices(place: Place, gpus: GpuShare | None, cpus: Sequence[int]) -> Pl
 
 
 def useful_part(place: Place, job: JobRecord, ordinal: int, count: int = 1) -> Place:
-    """Return the part of a place that `count` allocations of a job could use.
-
-    If the job requests GPUs or exclusive CPUs, all such devices are kept, because any of them may be chosen.
-    """
+    """Cut a place down to what `count` allocations can use. Any device may be the right one, so all of them stay."""
     kinds = (GPU,) * bool(job.spec.gpu_thousandths) + (CPU,) * bool(job.exclusive_cpus)
     devices = {key: amount for key, amount in place.items() if key.startswith(kinds)}
     return {**common(place, times(requested(job, ordinal), count)), **devices}
