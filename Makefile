@@ -115,10 +115,9 @@ reference: $(STAMP)
 picture: $(STAMP)
 	@$(BIN)/python -m tools.record_playback
 
+# Reruns the component benchmarks, or those named in TABLES, and rewrites their tables. TABLES=--list lists them.
 bench: $(STAMP)
-	@mkdir -p out/bench
-	@$(BIN)/python -m benchmarks raft --docs docs/component-benchmarks.md -o json
-	@$(BIN)/python -m benchmarks peers --docs docs/benchmarks.md -o json
+	@$(BIN)/python -m benchmarks tables $(TABLES)
 
 # Runs every built-in chaos scenario that has a live backend, or those named in SCENARIOS, on real processes.
 catalogue: $(STAMP)

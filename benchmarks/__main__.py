@@ -1,7 +1,6 @@
-"""Run a benchmark: ``python -m benchmarks raft|state|place|submit|scale|owners|peers|openb|forecast|cli|gateway|soak``.
+"""Run a benchmark: ``python -m benchmarks NAME``. Results are printed, and some are also saved in ``out/bench``.
 
-Results go to ``out/bench/*.json`` and, with ``--docs``, into the generated tables of ``docs/benchmarks.md`` or
-``docs/component-benchmarks.md``.
+``data`` downloads the recorded workloads, and ``tables`` reruns the component tables of the documentation.
 """
 
 from __future__ import annotations
@@ -20,6 +19,7 @@ from typing import TYPE_CHECKING, Any
 import click
 import msgspec
 
+from benchmarks.datasets.sources import DATA_SETS, DEFAULT_DIRECTORY, GITHUB
 from cluster.runtime.compat import patch_asyncio_timeout
 from skerry.cli import main as root
 from skerry.cli.common import output_option
@@ -35,11 +35,77 @@ docs_option = click.option(
     type=click.Path(path_type=Path, exists=True, dir_okay=False, writable=True),
     help="Rewrite the generated table of this document.",
 )
+traces_option = click.option(
+    "--traces",
+    type=click.Path(path_type=Path, file_okay=False),
+    default=DEFAULT_DIRECTORY,
+    show_default="out/traces",
+    help="The directory of the data sets, which `data` fills.",
+)
 
 
 @click.group()
 def bench() -> None:
     """Measure this build on this machine; figures are medians of several runs."""
+
+
+@bench.command()
+@click.argument("names", nargs=-1, type=click.Choice([data_set.name for data_set in DATA_SETS]))
+@traces_option
+@click.option("--mirror", default=GITHUB, show_default=True, metavar="URL", help="A server with GitHub's URL paths.")
+def data(names: tuple[str, ...], traces: Path, mirror: str) -> int:
+    """Download the public data sets, by default all, and print their licences. Exit with 1 if one fails.
+
+    A file is stored only if it equals the one that the published figures were measured with. Intact files are kept.
+    """
+    from benchmarks.datasets.download import DataSetError, install
+
+    failed = []
+    for data_set in (data_set for data_set in DATA_SETS if not names or data_set.name in names):
+        print(f"{data_set.name}: {data_set.credit}", flush=True)
+        try:
+            is_new = asyncio.run(install(data_set, traces, mirror))
+        except DataSetError as error:
+            root.show_error(error, [])
+            failed.append(data_set.name)
+        else:
+            print(f"  {'downloaded' if is_new else 'present'} and verified: {traces / data_set.name}")
+    if failed:
+        progress(f"failed: {', '.join(failed)}")
+    return 1 if failed else 0
+
+
+@bench.command()
+@click.argument("names", nargs=-1, metavar="[NAME]...")
+@click.option("--list", "only_list", is_flag=True, help="Show each table's command, duration and what it lacks here.")
+@traces_option
+def tables(names: tuple[str, ...], only_list: bool, traces: Path) -> int:
+    """Rerun component benchmarks, by default all, and rewrite their tables in docs/.
+
+    A NAME is a table, its first word, `replays` for all in virtual time, or `timed` for the others, which need an idle
+    machine. A table that is skipped or fails keeps its old figures, the others still run, and the exit code is 1.
+    """
+    from benchmarks.tables import ROOT, missing, rerun, select
+
+    selected = select(names)
+    if only_list:
+        rows = [
+            (table.name, f"{table.minutes:g}", f"python -m {table.command}", ", ".join(missing(table, traces)))
+            for table in selected
+        ]
+        print_table(("table", "minutes", "command", "lacks"), rows)
+        return 0
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # as Ctrl-C: no process outlives this
+    problems = {}
+    for table in selected:
+        progress(f"{table.name}: python -m {table.command} (about {table.minutes:g} min)")
+        if problem := rerun(table, traces, ROOT / "docs", ROOT / "out/bench"):
+            problems[table.name] = problem
+        progress(f"{table.name}: {problem or f'rewritten in docs/{table.page}'}")
+    print(f"{len(selected) - len(problems)} of {len(selected)} tables were rewritten")
+    for name, problem in problems.items():
+        print(f"{name} {problem}")
+    return 1 if problems else 0
 
 
 @bench.command()
@@ -68,11 +134,8 @@ def bench() -> None:
     show_default=True,
     help="Where the result goes.",
 )
-@docs_option
 @output_option
-def raft(
-    runs: int, seconds: float, outstanding: str, strikes: int, peers: bool, out: Path, docs: Path | None, output: str
-) -> int:
+def raft(runs: int, seconds: float, outstanding: str, strikes: int, peers: bool, out: Path, output: str) -> int:
     """Measure durable writes, linearizable reads and leader failover on three replicas, next to etcd."""
     from benchmarks.raft.report import markdown_table
     from benchmarks.raft.run import Peers, run_bench
@@ -90,10 +153,7 @@ def raft(
     result = asyncio.run(measure())
     out.parent.mkdir(parents=True, exist_ok=True)
     out.write_text(json.dumps({"v": 1, **result}, indent=1) + "\n", encoding="utf-8")
-    table = markdown_table(result)
-    if docs is not None:
-        rewrite_table(docs, "bench raft", table)
-    print_json(result) if output == "json" else print(table)
+    print_json(result) if output == "json" else print(markdown_table(result))
     return 0
 
 
@@ -111,9 +171,8 @@ def raft(
     show_default=True,
     help="Where the result goes.",
 )
-@docs_option
 @output_option
-def state(runs: int, allocations: int, nodes: int, jobs: str, out: Path, docs: Path | None, output: str) -> int:
+def state(runs: int, allocations: int, nodes: int, jobs: str, out: Path, output: str) -> int:
     """Measure snapshotting and restoring a large state."""
     from benchmarks.state import markdown_table, run_bench
 
@@ -124,10 +183,7 @@ def state(runs: int, allocations: int, nodes: int, jobs: str, out: Path, docs: P
         results.append(run_bench(allocations=allocations, nodes=nodes, jobs=count, runs=runs))
     out.parent.mkdir(parents=True, exist_ok=True)
     out.write_text(json.dumps({"v": 1, "results": results}, indent=1) + "\n", encoding="utf-8")
-    table = markdown_table(results)
-    if docs is not None:
-        rewrite_table(docs, "bench state", table)
-    print_json({"results": results}) if output == "json" else print(table)
+    print_json({"results": results}) if output == "json" else print(markdown_table(results))
     return 0
 
 
@@ -144,13 +200,16 @@ def _numbers(option: str, text: str, most: int) -> list[int]:
 
 @bench.command()
 @click.option(
-    "--nodes", type=click.Path(path_type=Path), required=True, help="List of nodes: sn,cpu_milli,memory_mib,gpu,model."
+    "--nodes",
+    type=click.Path(path_type=Path),
+    default=DEFAULT_DIRECTORY / "openb/openb_node_list_gpu_node.csv",
+    help="List of nodes: sn,cpu_milli,memory_mib,gpu,model. Default: the trace's GPU nodes, from `data`.",
 )
 @click.option(
     "--pods",
     type=click.Path(path_type=Path),
-    required=True,
-    help="List of tasks: name,cpu_milli,memory_mib,num_gpu,gpu_milli, and perhaps gpu_spec.",
+    default=DEFAULT_DIRECTORY / "openb/openb_pod_list_default.csv",
+    help="List of tasks: name,cpu_milli,memory_mib,num_gpu,gpu_milli[,gpu_spec]. Default: the trace's default list.",
 )
 @click.option(
     "--policy",
@@ -214,19 +273,15 @@ def replay(day: Path, output: str) -> int:
     show_default=True,
     help="Where the result goes.",
 )
-@docs_option
 @output_option
-def place(nodes: int, allocations: int, classes: int, runs: int, out: Path, docs: Path | None, output: str) -> int:
+def place(nodes: int, allocations: int, classes: int, runs: int, out: Path, output: str) -> int:
     """Measure the planner's throughput, latency and memory."""
     from benchmarks.place.run import markdown_table, run_bench
 
     result = run_bench(nodes=nodes, allocations=allocations, classes=classes, runs=runs, say=progress)
     out.parent.mkdir(parents=True, exist_ok=True)
     out.write_text(json.dumps({"v": 1, **result}, indent=1) + "\n", encoding="utf-8")
-    table = markdown_table(result)
-    if docs is not None:
-        rewrite_table(docs, "bench place", table)
-    print_json(result) if output == "json" else print(table)
+    print_json(result) if output == "json" else print(markdown_table(result))
     return 0
 
 
@@ -567,9 +622,8 @@ def peers(only: str, repeat: int, timeout: float, out: Path, docs: Path | None, 
 @bench.command()
 @click.option("--runs", type=click.IntRange(1, 100), default=5, show_default=True, help="Runs; the median counts.")
 @click.option("--seconds", type=click.IntRange(1, 600), default=3, show_default=True, help="Length of one load.")
-@docs_option
 @output_option
-def gateway(runs: int, seconds: int, docs: Path | None, output: str) -> int:
+def gateway(runs: int, seconds: int, output: str) -> int:
     """Measure the gateway next to a bare aiohttp proxy and HAProxy, and its memory for a 1 GB body."""
     from benchmarks.gateway import markdown_table, run_bench
 
@@ -577,27 +631,20 @@ def gateway(runs: int, seconds: int, docs: Path | None, output: str) -> int:
         raise UsageError(f"{missing[0]} was not found", hint="install the Debian packages wrk and haproxy")
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # as Ctrl-C: no process outlives this
     result = run_bench(runs, seconds, progress)
-    table = markdown_table(result)
-    if docs is not None:
-        rewrite_table(docs, "bench gateway", table)
-    print_json(result) if output == "json" else print(table)
+    print_json(result) if output == "json" else print(markdown_table(result))
     return 0
 
 
 @bench.command()
 @click.option("--runs", type=click.IntRange(1, 1000), default=10, show_default=True, help="Starts per driver.")
 @click.option("--driver", "only", multiple=True, help="Measure only this driver; repeatable.")
-@docs_option
 @output_option
-def drivers(runs: int, only: tuple[str, ...], docs: Path | None, output: str) -> int:
+def drivers(runs: int, only: tuple[str, ...], output: str) -> int:
     """Measure the start time and memory of each driver. Needs root."""
     from benchmarks.sandboxes.drivers import markdown_table, run_bench
 
     result = asyncio.run(run_bench(runs, only))
-    table = markdown_table(result)
-    if docs is not None:
-        rewrite_table(docs, "bench drivers", table)
-    print_json(result) if output == "json" else print(table)
+    print_json(result) if output == "json" else print(markdown_table(result))
     return 0
 
 
@@ -605,91 +652,86 @@ def drivers(runs: int, only: tuple[str, ...], docs: Path | None, output: str) ->
 @click.option("--runs", type=click.IntRange(1, 100), default=5, show_default=True, help="Migrations per method.")
 @click.option("--mib", type=click.IntRange(2, 8192), default=256, show_default=True, help="Data in the guest's memory.")
 @click.option("--gbit", type=click.FloatRange(0.01), default=1.0, show_default=True, help="The link's Gbit/s.")
-@docs_option
 @output_option
-def precopy(runs: int, mib: int, gbit: float, docs: Path | None, output: str) -> int:
+def precopy(runs: int, mib: int, gbit: float, output: str) -> int:
     """Compare the downtime of a microVM's pre-copy migration with stop-and-copy. Needs root."""
     from benchmarks.sandboxes.precopy import markdown_table, run_bench
 
     result = asyncio.run(run_bench(runs, mib, gbit))
-    table = markdown_table(result)
-    if docs is not None:
-        rewrite_table(docs, "bench precopy", table)
-    print_json(result) if output == "json" else print(table)
+    print_json(result) if output == "json" else print(markdown_table(result))
     return 0
 
 
 @bench.command()
 @click.option("--starts", type=click.IntRange(2, 200), default=30, show_default=True, help="Allocations of each kind.")
-@docs_option
 @output_option
-def functions(starts: int, docs: Path | None, output: str) -> int:
+def functions(starts: int, output: str) -> int:
     """Measure WebAssembly starts against oci, and warm against cold starts. Needs root."""
     from benchmarks.sandboxes.functions import markdown_table, run_bench
 
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # as Ctrl-C: no process outlives this
     result = run_bench(starts)
-    table = markdown_table(result)
-    if docs is not None:
-        rewrite_table(docs, "bench functions", table)
-    print_json(result) if output == "json" else print(table)
+    print_json(result) if output == "json" else print(markdown_table(result))
     return 0
 
 
 @bench.command()
-@click.argument("log", type=click.Path(path_type=Path, exists=True, dir_okay=False))
+@click.argument("log", type=click.Path(path_type=Path, exists=True, dir_okay=False), required=False)
+@traces_option
 @click.option(
     "--time-scale", "scales", type=click.FloatRange(0.1, 10), multiple=True, default=(0.8,), help="Repeatable."
 )
 @click.option(
     "--nodes", type=click.Choice([str(1 << n) for n in range(8)]), default="1", help="Nodes for the 128 processors."
 )
-@docs_option
 @output_option
-def deadlines(log: Path, scales: tuple[float, ...], nodes: str, docs: Path | None, output: str) -> int:
-    """Compare deadlines with a plain queue on LOG, the NASA iPSC/860 log in the Standard Workload Format."""
+def deadlines(log: Path | None, traces: Path, scales: tuple[float, ...], nodes: str, output: str) -> int:
+    """Compare deadlines with a plain queue on LOG, in the Standard Workload Format. Default: the NASA iPSC/860 log."""
     from benchmarks.policies.deadlines import markdown_table, run_bench
 
-    result = run_bench(log, scales, int(nodes), progress)
-    table = markdown_table(result)
-    if docs is not None:
-        rewrite_table(docs, "bench deadlines", table)
-    print_json(result) if output == "json" else print(table)
+    result = run_bench(log or traces / "swf_nasa/nasa_ipsc_days_1_61.csv.gz", scales, int(nodes), progress)
+    print_json(result) if output == "json" else print(markdown_table(result))
     return 0
 
 
 @bench.command()
 @click.option("--runs", type=click.IntRange(1, 100), default=5, show_default=True, help="Rounds of about 30 s each.")
-@docs_option
 @output_option
-def autoscale(runs: int, docs: Path | None, output: str) -> int:
+def autoscale(runs: int, output: str) -> int:
     """Measure the wake-up from zero replicas, and the time from a load step to scale-out. Needs root."""
     from benchmarks.autoscale import markdown_table, run_bench
 
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # as Ctrl-C: no process outlives this
     result = run_bench(runs)
-    table = markdown_table(result)
-    if docs is not None:
-        rewrite_table(docs, "bench autoscale", table)
-    print_json(result) if output == "json" else print(table)
+    print_json(result) if output == "json" else print(markdown_table(result))
     return 0
 
 
 @bench.command()
 @click.option("--runs", type=click.IntRange(1, 100), default=3, show_default=True, help="Probes; the median counts.")
 @click.option("--seconds", type=click.FloatRange(1, 600), default=10, show_default=True, help="Length of one probe.")
-@docs_option
 @output_option
-def jitter(runs: int, seconds: float, docs: Path | None, output: str) -> int:
+def jitter(runs: int, seconds: float, output: str) -> int:
     """Measure a periodic task's jitter beside a noisy neighbour, on shared and exclusive CPUs. Needs root."""
     from benchmarks.sandboxes.jitter import markdown_table, run_bench
 
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # as Ctrl-C: no process outlives this
     result = run_bench(runs, seconds, progress)
-    table = markdown_table(result)
-    if docs is not None:
-        rewrite_table(docs, "bench jitter", table)
-    print_json(result) if output == "json" else print(table)
+    print_json(result) if output == "json" else print(markdown_table(result))
+    return 0
+
+
+@bench.command()
+@click.option("--runs", type=click.IntRange(1, 100), default=3, show_default=True, help="Probes of each kind.")
+@click.option("--seconds", type=click.FloatRange(1, 600), default=20, show_default=True, help="Length of one probe.")
+@output_option
+def realtime(runs: int, seconds: float, output: str) -> int:
+    """Count a 10 ms task's missed periods beside busy neighbours, with and without `realtime`. Needs root."""
+    from benchmarks.sandboxes.realtime import markdown_table, run_bench
+
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # as Ctrl-C: no process outlives this
+    cases = run_bench(runs, seconds, progress)
+    print_json({"cases": msgspec.to_builtins(cases)}) if output == "json" else print(markdown_table(cases))
     return 0
 
 
@@ -700,9 +742,8 @@ def jitter(runs: int, seconds: float, docs: Path | None, output: str) -> int:
 @click.option(
     "--against", type=click.Path(path_type=Path, exists=True, file_okay=False), help="For start: another checkout."
 )
-@docs_option
 @output_option
-def network(part: str, runs: int | None, seconds: int, against: Path | None, docs: Path | None, output: str) -> int:
+def network(part: str, runs: int | None, seconds: int, against: Path | None, output: str) -> int:
     """Measure throughput between nodes, the cost of an endpoint change, or start latency. Needs root."""
     from benchmarks.network import endpoint_change, start, throughput
     from benchmarks.network.report import markdown_table
@@ -714,22 +755,12 @@ def network(part: str, runs: int | None, seconds: int, against: Path | None, doc
         columns, rows = throughput.COLUMNS, throughput.run_bench(runs or 5, seconds)
     elif part == "change":
         columns, rows = endpoint_change.COLUMNS, endpoint_change.run_bench(runs or 20)
-    elif docs is not None:
-        raise UsageError("the documentation has no table that compares two checkouts", hint="leave out --docs")
     elif against is None:
         raise UsageError("start needs --against", hint="create another checkout with `git worktree add`")
     else:
         columns, rows = start.COLUMNS, start.run_bench(against, runs or 20)
-    table = markdown_table(columns, rows)
-    if docs is not None:
-        rewrite_table(docs, f"bench network {part}", table)
-    print_json({"results": msgspec.to_builtins(rows)}) if output == "json" else print(table)
+    print_json({"results": msgspec.to_builtins(rows)}) if output == "json" else print(markdown_table(columns, rows))
     return 0
-
-
-def _traces_option(contents: str) -> Callable[[Callable[..., int]], Callable[..., int]]:
-    directory = click.Path(path_type=Path, exists=True, file_okay=False)
-    return click.option("--traces", type=directory, required=True, help=f"Directory with {contents}.")
 
 
 def _parts_option(*names: str) -> Callable[[Callable[..., int]], Callable[..., int]]:
@@ -738,10 +769,8 @@ def _parts_option(*names: str) -> Callable[[Callable[..., int]], Callable[..., i
     )
 
 
-def _compare(
-    name: str, parts: Mapping[str, Callable[[Path], Iterable[Cell]]], traces: Path, docs: Path | None, output: str
-) -> int:
-    """Measure and print the parts of a policy benchmark. In `docs`, each part has its own markers."""
+def _compare(parts: Mapping[str, Callable[[Path], Iterable[Cell]]], traces: Path, output: str) -> int:
+    """Measure and print the parts of a policy benchmark."""
     from benchmarks.policies.results import markdown_tables
 
     result: dict[str, list[Cell]] = {}
@@ -749,77 +778,73 @@ def _compare(
         for cell in measure(traces):
             progress(f"{part}, {cell.case}, {cell.policy}: {cell.text}")
             result.setdefault(part, []).append(cell)
-    tables = {part: markdown_tables(cells) for part, cells in result.items()}
-    print_json(msgspec.to_builtins(result)) if output == "json" else print("\n\n".join(tables.values()))
-    if docs is not None:
-        for part, table in tables.items():
-            rewrite_table(docs, f"bench {name} {part}", table)
+    tables = [markdown_tables(cells) for cells in result.values()]
+    print_json(msgspec.to_builtins(result)) if output == "json" else print("\n\n".join(tables))
     return 0
 
 
 @bench.command()
-@_traces_option("the subdirectories nyc_taxi and azure_cpu")
-@docs_option
+@traces_option
 @output_option
-def forecast(traces: Path, docs: Path | None, output: str) -> int:
+def forecast(traces: Path, output: str) -> int:
     """Compare the load forecaster with simple rules, and predictive with reactive scaling, on recorded traces."""
     from benchmarks.forecast import markdown_table, run_bench
 
     result = run_bench(traces, progress)
-    table = markdown_table(result)
-    if docs is not None:
-        rewrite_table(docs, "bench forecast", table)
-    print_json(result) if output == "json" else print(table)
+    print_json(result) if output == "json" else print(markdown_table(result))
     return 0
 
 
 @bench.command()
-@_traces_option("the subdirectory swf_nasa")
-@_parts_option("first-half", "second-half", "saturated")
-@docs_option
+@traces_option
+@_parts_option("first-half", "second-half", "kth", "saturated")
 @output_option
-def waits(traces: Path, parts: tuple[str, ...], docs: Path | None, output: str) -> int:
+def waits(traces: Path, parts: tuple[str, ...], output: str) -> int:
     """Compare the waits and utilisation of Skerry's queue with first fit and EASY backfilling."""
     from benchmarks.policies.waits import PARTS
 
-    return _compare("waits", {part: PARTS[part] for part in parts}, traces, docs, output)
+    return _compare({part: PARTS[part] for part in parts}, traces, output)
 
 
 @bench.command()
-@_traces_option("the subdirectory planetlab")
+@traces_option
 @_parts_option("balance", "consolidate", "departures", "defragment")
-@docs_option
 @output_option
-def rebalance(traces: Path, parts: tuple[str, ...], docs: Path | None, output: str) -> int:
+def rebalance(traces: Path, parts: tuple[str, ...], output: str) -> int:
     """Compare the rebalancer's strategies with simple rules: load deviation, energy and large-request success."""
     from benchmarks.policies.rebalance import PARTS
 
-    return _compare("rebalance", {part: PARTS[part] for part in parts}, traces, docs, output)
+    return _compare({part: PARTS[part] for part in parts}, traces, output)
 
 
 @bench.command()
-@_traces_option("the subdirectories grid_carbon, region_latency, planetlab and swf_nasa")
-@_parts_option("carbon", "nasa", "latency", "cost", "overhead")
-@docs_option
+@traces_option
 @output_option
-def sites(traces: Path, parts: tuple[str, ...], docs: Path | None, output: str) -> int:
+def overcommit(traces: Path, output: str) -> int:
+    """Measure the CPU use of a full cluster with and without overcommit, and the demand that goes unserved."""
+    from benchmarks.policies.overcommit import PARTS
+
+    return _compare(PARTS, traces, output)
+
+
+@bench.command()
+@traces_option
+@_parts_option("carbon", "nasa", "latency", "cost", "overhead")
+@output_option
+def sites(traces: Path, parts: tuple[str, ...], output: str) -> int:
     """Compare the site scores and waiting for a cleaner hour with simple rules, and measure their placement time."""
     from benchmarks.policies.sites import PARTS
 
-    return _compare("sites", {part: PARTS[part] for part in parts}, traces, docs, output)
+    return _compare({part: PARTS[part] for part in parts}, traces, output)
 
 
 @bench.command()
 @click.option("--runs", type=click.IntRange(1, 100), default=5, show_default=True, help="Rounds; the median counts.")
-@docs_option
-def histories(runs: int, docs: Path | None) -> int:
+def histories(runs: int) -> int:
     """Measure the CPU time of checking register and list-append histories of 10,000 and 100,000 operations."""
     from benchmarks.histories import run_bench
 
-    table = run_bench(runs)
-    if docs is not None:
-        rewrite_table(docs, "bench histories", table)
-    print(table)
+    print(run_bench(runs))
     return 0
 
 
@@ -834,9 +859,8 @@ def histories(runs: int, docs: Path | None) -> int:
     show_default=True,
     help="Where the result and each variant's scenario and run go.",
 )
-@docs_option
 @output_option
-def calibration(names: tuple[str, ...], busy: int, parallel: int, out: Path, docs: Path | None, output: str) -> int:
+def calibration(names: tuple[str, ...], busy: int, parallel: int, out: Path, output: str) -> int:
     """Count wrong verdicts on buggy and correct variants of a store. Exit with 1 if there is one. Needs root."""
     from benchmarks.calibration.run import markdown_table, run_bench
     from benchmarks.calibration.variants import VARIANTS
@@ -850,27 +874,23 @@ def calibration(names: tuple[str, ...], busy: int, parallel: int, out: Path, doc
     rows = [msgspec.to_builtins(outcome) | {"score": outcome.score} for outcome in outcomes]
     result = {"busy": busy, "results": rows}
     (out / "calibration.json").write_text(json.dumps({"v": 1, **result}, indent=1) + "\n", encoding="utf-8")
-    table = markdown_table(outcomes)
-    if docs is not None:
-        rewrite_table(docs, "bench calibration", table)
-    print_json(result) if output == "json" else print(table)
+    print_json(result) if output == "json" else print(markdown_table(outcomes))
     return int(any(outcome.is_wrong for outcome in outcomes))
 
 
 @bench.command("warm-pool")
-@_traces_option("the subdirectory azure_llm")
-@docs_option
+@traces_option
 @output_option
-def warm_pool(traces: Path, docs: Path | None, output: str) -> int:
+def warm_pool(traces: Path, output: str) -> int:
     """Compare a function's warm pool with pools of a fixed size, on recorded arrivals."""
     from benchmarks.policies.warm_pool import PARTS
 
-    return _compare("warm-pool", PARTS, traces, docs, output)
+    return _compare(PARTS, traces, output)
 
 
 @bench.command()
 @click.argument("part", type=click.Choice(["policies", "lstm"]))
-@_traces_option("the subdirectories planetlab and swf_nasa, or nyc_taxi and azure_cpu")
+@traces_option
 @click.option(
     "--algorithm", "algorithms", type=click.Choice(["q-learning", "ppo"]), multiple=True, default=("q-learning", "ppo"),
     help="Repeatable. Default: both.",

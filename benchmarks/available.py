@@ -48,13 +48,13 @@ async def main(jobs: int) -> None:
             await asyncio.gather(cluster.replicas[leader].kill(), cluster.replicas[other].kill())
             lost_s = time.perf_counter()
             await cluster.until(lambda: submit_all(cluster, survivor, iter([0])), timeout_s=30)
-            print(f"first provisional response: {time.perf_counter() - lost_s:.1f} s after the quorum was lost")
+            print(f"- First provisional response: {time.perf_counter() - lost_s:.1f} s after the quorum was lost")
 
             numbers = iter(range(1, jobs + 1))
             batches = await asyncio.gather(*(submit_all(cluster, survivor, numbers) for _ in range(CLIENTS)))
             accepted = [submission for batch in batches for submission in batch]
             p99 = quantiles(accepted, n=100, method="inclusive")[-1]
-            print(f"accepted: {len(accepted)} of {jobs}; median {median(accepted):.1f} ms, p99 {p99:.1f} ms")
+            print(f"- Accepted: {len(accepted)} of {jobs}; median {median(accepted):.1f} ms, p99 {p99:.1f} ms")
 
             await cluster.start(leader, other)
             await cluster.formed()
@@ -64,7 +64,7 @@ async def main(jobs: int) -> None:
                 return len(await cluster.jobs(other, stale=True)) > len(accepted)
 
             await cluster.until(merged, timeout_s=60)
-            print(f"all merged: {time.perf_counter() - formed_s:.1f} s after a leader was seen")
+            print(f"- All merged: {time.perf_counter() - formed_s:.1f} s after a leader was seen")
 
 
 if __name__ == "__main__":

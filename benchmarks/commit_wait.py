@@ -17,7 +17,7 @@ from tempfile import TemporaryDirectory
 from cluster.runtime.compat import patch_asyncio_timeout
 from testbed.clusters.replicas import ReplicaCluster
 
-ERRORS_MS = (1, 4, 20, 50)
+ERRORS_MS = (4, 50)
 WARM_UP = 10
 
 
@@ -39,15 +39,13 @@ async def latencies_ms(error_ms: int, writes: int) -> dict[str, list[float]]:
 
 async def main(writes: int) -> None:
     """Print the table."""
-    print("| ε, ms | sent to | median, ms | p99 | added to the median | at most 2ε |")
-    print("| ---: | --- | ---: | ---: | ---: | --- |")
-    baseline = await latencies_ms(0, writes)
+    print("| Clock error | At the leader, ms: median (p99) | At a follower |\n| ---: | ---: | ---: |")
     for error_ms in (0, *ERRORS_MS):
-        for role, samples in (await latencies_ms(error_ms, writes) if error_ms else baseline).items():
-            added = median(samples) - median(baseline[role])
-            verdict = f"{added:.1f} | {'yes' if added <= 2 * error_ms else 'NO'}" if error_ms else "|"
+        cells = [f"{error_ms} ms" if error_ms else "No commit wait"]
+        for samples in (await latencies_ms(error_ms, writes)).values():
             p99 = quantiles(samples, n=100, method="inclusive")[-1]
-            print(f"| {error_ms or 'off'} | {role} | {median(samples):.1f} | {p99:.1f} | {verdict} |", flush=True)
+            cells.append(f"{median(samples):.1f} ({p99:.1f})")
+        print(f"| {' | '.join(cells)} |", flush=True)
 
 
 if __name__ == "__main__":

@@ -53,7 +53,7 @@ TRACES = (TAXI, AZURE)
 
 def read_load(directory: Path, trace: Trace) -> list[float]:
     """Read the second column of the CSV file, perhaps gzipped, in the trace's directory. Raises UsageError."""
-    hint = "see docs/component-benchmarks.md for the format"
+    hint = "run `python -m benchmarks data`"
     files = sorted((directory / trace.name).glob("*.csv*"))
     if len(files) != 1:
         raise UsageError(f"{directory / trace.name} must contain one .csv or .csv.gz file", hint=hint)
@@ -91,7 +91,7 @@ def accuracy(load: Sequence[float], trace: Trace, forecasts: Sequence[Forecast])
         UsageError: The history was too short for a forecast.
     """
     if not all(prediction.values for prediction in forecasts):
-        raise UsageError(f"{trace.name} is too short to forecast", hint="see docs/component-benchmarks.md")
+        raise UsageError(f"{trace.name} is too short to forecast", hint="run `python -m benchmarks data`")
     values, rows = np.array(load), []
     for ahead in range(1, len(forecasts[0].values) + 1):
         first = trace.first + ahead - 1

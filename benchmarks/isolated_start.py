@@ -138,24 +138,21 @@ def compare_drivers(count: int) -> None:
                     raise SystemExit(f"{kind}: {record}")
             if not number:  # the first round loads code
                 before = {kind: node.supervision_bytes() for kind, node in nodes.items()}
-        print("| start with | p50 ms | p95 ms | supervision MB per workload |")
+        print("| start with | p50 ms | p95 ms | supervision MB per workload |\n| --- | ---: | ---: | ---: |")
         for kind, (_, *values) in taken.items():
             memory = f"{(nodes[kind].supervision_bytes() - before[kind]) / count / 1e6:.2f}" if kind in nodes else ""
             p95 = statistics.quantiles(values, n=20, method="inclusive")[-1]
             print(f"| {kind} | {statistics.median(values):.1f} | {p95:.1f} | {memory} |")
 
 
-def main(arguments: list[str]) -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--rounds", type=int, default=20)
-    parser.add_argument("--workloads", type=int, default=30, help="per row of the second table; 0 omits it")
-    options = parser.parse_args(arguments)
+def compare_namespaces(rounds: int) -> None:
+    """Start workloads with and without a user namespace, in turns, and print the table."""
     nodes = {"without": Node(uids.OFF), "with": Node("")}
     keys = [(network, which) for network in NETWORKS for which in nodes]
     taken: dict[tuple[str, str], list[float]] = {key: [] for key in keys}
     used: dict[tuple[str, str], float] = dict.fromkeys(keys, 0.0)
     try:
-        for number in range(options.rounds + 1):
+        for number in range(rounds + 1):
             for key in keys:
                 node = nodes[key[1]]
                 before = node.cpu_ms()
@@ -166,10 +163,19 @@ def main(arguments: list[str]) -> None:
     finally:
         for node in nodes.values():
             node.end()
-    print("| network | user namespace | p50 ms | p95 ms | CPU ms |")
+    print("| network | user namespace | p50 ms | p95 ms | CPU ms |\n| --- | --- | ---: | ---: | ---: |")
     for key, values in taken.items():
         p95 = statistics.quantiles(values, n=20)[-1]
         print(f"| {key[0]} | {key[1]} | {statistics.median(values):.2f} | {p95:.2f} | {used[key] / len(values):.2f} |")
+
+
+def main(arguments: list[str]) -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--rounds", type=int, default=20, help="of the first table; 0 omits it")
+    parser.add_argument("--workloads", type=int, default=30, help="per row of the second table; 0 omits it")
+    options = parser.parse_args(arguments)
+    if options.rounds:
+        compare_namespaces(options.rounds)
     if options.workloads:
         compare_drivers(options.workloads)
 

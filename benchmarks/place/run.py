@@ -273,13 +273,14 @@ def markdown_table(result: dict[str, Any]) -> str:
     rows = []
     for name, found in {**result["results"], **result["ratios"]}.items():
         median, low, high = (_shown(found[key]) for key in ("median", "min", "max"))
-        rows.append(f"| {_ROWS[name]} | {median} | {low}–{high} |")
+        spread = "" if low == high else f" ({low}–{high})"
+        rows.append(f"| {_ROWS[name]} | {median}{spread} |")
     place_of = result["environment"]
     head = (
         f"{place_of['allocations']:,} allocations of {place_of['classes']} classes on {place_of['nodes']:,} nodes, "
         f"{result['runs']} runs ({place_of['cpu']}, Python {place_of['python']})."
     )
-    return "\n".join(["| figure | median | range |", "| --- | ---: | ---: |", *rows, "", head])
+    return "\n".join(["| figure | median |", "| --- | ---: |", *rows, "", head])
 
 
 def _shown(value: float) -> str:

@@ -58,6 +58,29 @@ def hottest_to_coldest(demand: Floats, first: Ints, nodes: int, vms_per_node: fl
     return np.array(placements)
 
 
+def noise_floor(demand: Floats, nodes: int, history: int) -> float:
+    """Estimate the deviation of the nodes' load that remains if all nodes have exactly the same forecast load.
+
+    What remains is the sum of the forecast errors of a node's VMs, which are taken to be independent. The forecast is a
+    regression on a VM's recent samples and its mean, and both the mean and the weights come from hindsight.
+
+    Args:
+        demand: The load by (step, VM).
+        nodes: The number of nodes, which are equal.
+        history: How many samples the forecast sees. The steps before that are not scored.
+
+    Returns:
+        The standard deviation across nodes, in the unit of `demand`, as a mean over the steps.
+    """
+    actual = demand[history:]
+    earlier = [demand[history - lag : -lag] for lag in range(1, history + 1)]
+    features = np.stack([*earlier, np.broadcast_to(demand.mean(axis=0), actual.shape)], axis=-1)
+    weights = np.linalg.lstsq(features.reshape(actual.size, -1), actual.ravel())[0]
+    variance_per_node = np.square(actual - features @ weights).sum(axis=1) / nodes
+    # The deviation is measured from the mean of these same nodes, which absorbs one degree of freedom.
+    return float(np.sqrt(variance_per_node * (nodes - 1) / nodes).mean())
+
+
 def first_fit_decreasing(requests: Floats, capacities: Floats, order: Ints) -> Ints | None:
     """Put each VM on the first node in `order` with room, the largest VM first. All VMs are known in advance.
 

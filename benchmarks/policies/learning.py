@@ -44,7 +44,7 @@ def days(vms: Workload, jobs: Workload, first_day: int) -> list[Workload]:
     services, found = vms.arrivals, []
     if len(services) < DAYS * VMS or jobs.arrivals[-1].submit_ms < (first_day + DAYS - 1) * DAY_MS:
         message = f"each day needs {DAYS * VMS} VMs, and the log needs {first_day + DAYS} days"
-        raise UsageError(message, hint="see the learning guide")
+        raise UsageError(message, hint="run `python -m benchmarks data`")
     for number in range(DAYS):
         start_ms = (first_day + number) * DAY_MS
         batch = [
@@ -65,7 +65,9 @@ def policies(traces: Path, algorithms: Sequence[str], episodes: int, seed: int, 
     first, *others = read_days(traces, CLUSTER).values()
     logs = sorted((traces / "swf_nasa").glob("*.csv*"))
     if not others or not logs:
-        raise UsageError(f"{traces} needs two days in planetlab and a log in swf_nasa", hint="see the learning guide")
+        raise UsageError(
+            f"{traces} needs two days in planetlab and a log in swf_nasa", hint="run `python -m benchmarks data`"
+        )
     jobs = read_workload(logs[:1], CLUSTER)
     held_out = [day for vms, start in zip(others, cycle(TEST_FROM_DAYS)) for day in days(vms, jobs, start)]
     training, test = ClusterEnv(CLUSTER, days(first, jobs, 0)), ClusterEnv(CLUSTER, held_out)

@@ -42,7 +42,7 @@ def read_days(traces: Path, description: Description) -> dict[str, Workload]:
         if any(arrival.usage is None for arrival in workload.arrivals):
             raise UsageError(f"{file} is not a utilisation table", hint=hint)
     if not days:
-        raise UsageError(f"{traces / 'planetlab'} has no .csv or .csv.gz file", hint=hint)
+        raise UsageError(f"{traces / 'planetlab'} has no .csv or .csv.gz file", hint="run `python -m benchmarks data`")
     return days
 
 

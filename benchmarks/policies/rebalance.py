@@ -11,7 +11,7 @@ from typing import Final
 import numpy as np
 from msgspec.structs import replace
 
-from benchmarks.policies.baselines import best_fit, hottest_to_coldest, vacate_nodes
+from benchmarks.policies.baselines import best_fit, hottest_to_coldest, noise_floor, vacate_nodes
 from benchmarks.policies.planetlab import CLOUDSIM, demand_of, first_fit, read_days
 from benchmarks.policies.results import Cell, Measured, against_first, complete_figures
 from scheduler.model.features.rebalancing import RebalancePolicy
@@ -84,6 +84,7 @@ def balance_day(day: str, description: Description, workload: Workload) -> Itera
         deviations = 100 * np.minimum(loads / size, 1).std(axis=1)
         moves = np.count_nonzero(np.diff(placements, axis=0))
         yield Measured(label, float(deviations[skipped:].mean()), f"{moves:,}")
+    yield Measured("The noise floor", 100 * noise_floor(demand, nodes, skipped) / size)
 
 
 def balance(traces: Path) -> Iterator[Cell]:

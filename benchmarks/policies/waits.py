@@ -1,6 +1,7 @@
-"""Compare the waits in Skerry's queue with first fit and EASY backfilling, on each half of the NASA iPSC/860 log.
+"""Compare the waits in Skerry's queue with first fit and EASY backfilling, on two job logs.
 
-Defaults are chosen on the first half of the jobs, and judged on the second.
+Defaults were chosen on the NASA iPSC/860 log. It has no estimates, so the true run times stand in for them. The KTH SP2
+log was not used for any choice, and has its users' own estimates.
 """
 
 from __future__ import annotations
@@ -8,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import numpy as np
 from msgspec.structs import replace
@@ -22,20 +23,35 @@ from skerry.replay.policies import Policy
 from skerry.replay.simulation import Replay
 from skerry.replay.workloads import Workload, read_workload
 
-CAPACITY: Final = 1000 * PROCESSORS
+
+class Log(NamedTuple):
+    """A job log's name in tables, its directory, and the size of its machine."""
+
+    name: str
+    directory: str
+    processors: int
+
+
+NASA: Final = Log("NASA", "swf_nasa", PROCESSORS)
+KTH: Final = Log("KTH", "swf_kth", 100)
 CANDIDATES: Final = {
     f"Skerry, delay of {hours} h": Policy(name="candidate", reservation_delay_s=3600 * hours) for hours in (0, 4)
 }
-DEFAULTS: Final = {"Skerry's default queue": Policy(name="default")}
+DEFAULTS: Final = {
+    "Skerry, no estimates": Policy(name="default"),
+    "Skerry, with estimates": Policy(name="estimates", estimates=True),
+}
 
 
-def _read_half(traces: Path, half: int, scale: float) -> tuple[Description, Workload]:
-    logs = sorted((traces / "swf_nasa").glob("*.csv*"))
-    if not logs:
-        raise UsageError(f"{traces / 'swf_nasa'} has no .csv or .csv.gz file", hint="put the log there")
+def _read_half(traces: Path, log: Log, half: int, scale: float) -> tuple[Description, Workload]:
+    files = sorted((traces / log.directory).glob("*.csv*"))
+    if not files:
+        raise UsageError(
+            f"{traces / log.directory} has no .csv or .csv.gz file", hint="run `python -m benchmarks data`"
+        )
     options = WorkloadOptions(time_scale=scale, made_up_deadlines=True)
-    description = Description(nodes=(Node(CAPACITY, 1 << 50),), workload=options, interval_ms=86_400_000)
-    arrivals = read_workload(logs[:1], description).arrivals
+    description = Description(nodes=(Node(1000 * log.processors, 1 << 50),), workload=options, interval_ms=86_400_000)
+    arrivals = read_workload(files[:1], description).arrivals
     middle = len(arrivals) // 2
     workload = Workload(arrivals[middle:] if half else arrivals[:middle])
     require_fit(workload, description)
@@ -46,8 +62,9 @@ def _starts(
     description: Description, workload: Workload, policies: Mapping[str, Policy]
 ) -> Iterator[tuple[str, Sequence[int | None]]]:
     jobs = [queued(arrival, arrival.submit_ms, arrival.submit_ms) for arrival in workload.arrivals]
-    yield "Simple: first fit", plain_queue(jobs, [CAPACITY])
-    yield "EASY, exact estimates", easy_backfilling(jobs, CAPACITY)
+    capacity = description.nodes[0].cpu_millicores
+    yield "Simple: first fit", plain_queue(jobs, [capacity])
+    yield "EASY, true run times", easy_backfilling(jobs, capacity)
     for label, policy in policies.items():
         replay = Replay(description, workload, policy).run()
         if description.duration_ms is None:
@@ -55,28 +72,29 @@ def _starts(
         yield label, [outcome.started_ms for outcome in replay.outcomes.values()]
 
 
-def compare(traces: Path, *, half: int, scales: Sequence[float], policies: Mapping[str, Policy]) -> Iterator[Cell]:
-    """Yield the mean wait of all jobs, and the worst wait of the largest, in half 0 or 1. Raises UsageError."""
+def compare(
+    traces: Path, *, log: Log, half: int, scales: Sequence[float], policies: Mapping[str, Policy]
+) -> Iterator[Cell]:
+    """Yield the mean and the worst wait of the jobs in half 0 or 1 of a log. Raises UsageError."""
     for scale in scales:
-        description, workload = _read_half(traces, half, scale)
-        sizes = np.array([arrival.job.cpu_millicores for arrival in workload.arrivals])
+        description, workload = _read_half(traces, log, half, scale)
         for label, starts_ms in _starts(description, workload, policies):
             waits = (np.array(starts_ms) - [arrival.submit_ms for arrival in workload.arrivals]) / 60_000
-            mean, worst = float(waits.mean()), float(waits[sizes == sizes.max()].max())
-            yield Cell("Wait, minutes", label, f"f = {scale}: mean", mean, f"{mean:.1f}")
-            yield Cell("Wait, minutes", label, f"f = {scale}: worst", worst, f"{worst:,.0f}")
+            mean, worst = float(waits.mean()), float(waits.max())
+            yield Cell(f"{log.name}: wait, minutes", label, f"f = {scale}: mean", mean, f"{mean:.1f}")
+            yield Cell(f"{log.name}: wait, minutes", label, f"f = {scale}: worst", worst, f"{worst:,.0f}")
 
 
-def utilisation(traces: Path, *, half: int, scale: float) -> Iterator[Cell]:
+def utilisation(traces: Path, *, log: Log, half: int, scale: float) -> Iterator[Cell]:
     """Yield the percentage of the processors that is in use between the first submission and the last.
 
     Raises:
         UsageError: The log is unusable, or has too little work to keep the processors busy.
     """
-    description, workload = _read_half(traces, half, scale)
+    description, workload = _read_half(traces, log, half, scale)
     jobs = [queued(arrival, arrival.submit_ms, arrival.submit_ms) for arrival in workload.arrivals]
     end_ms = jobs[-1].release_ms + 1
-    available = CAPACITY * (end_ms - jobs[0].release_ms)
+    available = 1000 * log.processors * (end_ms - jobs[0].release_ms)
     offered = sum(job.cpu_millicores * job.run_ms for job in jobs) / available
     if offered < 1:
         raise UsageError(f"the log offers a load of only {offered:.0%}", hint="use a log with more work")
@@ -87,11 +105,18 @@ def utilisation(traces: Path, *, half: int, scale: float) -> Iterator[Cell]:
             if start_ms is not None and start_ms < end_ms
         )
         percent = 100 * used / available
-        yield Cell("Utilisation", label, f"f = {scale}: {offered:.0%} offered", percent, f"{percent:.1f}%")
+        yield Cell("Utilisation", label, f"{log.name}, {offered:.0%} offered", percent, f"{percent:.1f}%")
+
+
+def _saturated(traces: Path) -> Iterator[Cell]:
+    """The time scales give both logs the same load."""
+    yield from utilisation(traces, log=NASA, half=1, scale=0.5)
+    yield from utilisation(traces, log=KTH, half=1, scale=0.62)
 
 
 PARTS: Final = {
-    "first-half": partial(compare, half=0, scales=(0.8,), policies=CANDIDATES),
-    "second-half": partial(compare, half=1, scales=(0.9, 0.8, 0.7), policies=DEFAULTS),
-    "saturated": partial(utilisation, half=1, scale=0.5),
+    "first-half": partial(compare, log=NASA, half=0, scales=(0.8,), policies=CANDIDATES),
+    "second-half": partial(compare, log=NASA, half=1, scales=(0.9, 0.8, 0.7), policies=DEFAULTS),
+    "kth": partial(compare, log=KTH, half=1, scales=(1, 0.8), policies=DEFAULTS),
+    "saturated": _saturated,
 }

@@ -8,11 +8,12 @@ limit and runs four busy processes per CPU.
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import statistics
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -44,23 +45,12 @@ def _submit(cluster: CliCluster, **job: Any) -> None:
     cluster.json("run", str(path), "--wait", "--wait-timeout", "120")
 
 
-def _probe(cluster: CliCluster, name: str, seconds: float) -> dict[str, float]:
-    """Run the probe once. Nothing polls the cluster in the meantime."""
-    command = ["/bin/sh", "-c", '"$@"; exec sleep 3600', "sh", "/usr/bin/python3", "-c", PROBE, str(seconds)]
-    _submit(cluster, name=name, command=command, resources={"limits": {"cpu": 1, "memory": "64Mi"}})
-    time.sleep(seconds)
-    deadline = time.monotonic() + 60
-    while not (lines := cluster.json("logs", name)["lines"]):
-        if time.monotonic() > deadline:
-            raise TimeoutError("the probe printed no result")
-        time.sleep(0.5)
-    cluster.json("stop", name)
-    median_ms, p99_ms = json.loads(lines[0]["text"])
-    return {"median_ms": median_ms, "p99_ms": p99_ms, "jitter_ms": p99_ms - median_ms}
-
-
-def _measure(policy: str, noisy: bool, runs: int, seconds: float) -> list[dict[str, float]]:
+@contextlib.contextmanager
+def one_node(policy: str, *, noisy: bool) -> Iterator[CliCluster]:
+    """Yield a cluster whose only node has this CPU policy, and perhaps the neighbour. Raises UsageError."""
     cpus = len(os.sched_getaffinity(0))
+    if os.geteuid() or cpus < 2:
+        raise UsageError("this benchmark needs root and at least two CPUs", hint="run it with sudo")
     with TemporaryDirectory(prefix="skerry-jitter-") as directory:
         cluster = CliCluster(Path(directory, "cluster"))
         settings = (f"agent.cpu_policy={policy}", f"agent.cpu={cpus}")
@@ -71,19 +61,38 @@ def _measure(policy: str, noisy: bool, runs: int, seconds: float) -> list[dict[s
                 spin = f"for _ in $(seq {NEIGHBOURS_PER_CPU * cpus}); do while :; do :; done & done; wait"
                 requests = {"cpu": cpus - 1, "pids": NEIGHBOURS_PER_CPU * cpus + 8}
                 _submit(cluster, name="neighbour", command=["/bin/sh", "-c", spin], resources={"requests": requests})
-            return [_probe(cluster, f"probe{run}", seconds) for run in range(runs)]
+            yield cluster
         finally:
             cluster.run("dev", "stop")
 
 
+def run_probe(cluster: CliCluster, job: dict[str, Any], seconds: float) -> Any:
+    """Run a job that prints one line of JSON after `seconds`, and return its value. Nothing polls until then."""
+    _submit(cluster, **job)
+    time.sleep(seconds)
+    deadline = time.monotonic() + 60
+    while not (lines := cluster.json("logs", job["name"])["lines"]):
+        if time.monotonic() > deadline:
+            raise TimeoutError("the probe printed no result")
+        time.sleep(0.5)
+    cluster.json("stop", job["name"])
+    return json.loads(lines[0]["text"])
+
+
+def _probe(cluster: CliCluster, name: str, seconds: float) -> dict[str, float]:
+    command = ["/bin/sh", "-c", '"$@"; exec sleep 3600', "sh", "/usr/bin/python3", "-c", PROBE, str(seconds)]
+    job = {"name": name, "command": command, "resources": {"limits": {"cpu": 1, "memory": "64Mi"}}}
+    median_ms, p99_ms = run_probe(cluster, job, seconds)
+    return {"median_ms": median_ms, "p99_ms": p99_ms, "jitter_ms": p99_ms - median_ms}
+
+
 def run_bench(runs: int, seconds: float, progress: Callable[[str], None]) -> dict[str, Any]:
     """Return the median of each figure over `runs` probes of `seconds`, for each of `CASES`."""
-    if os.geteuid() or len(os.sched_getaffinity(0)) < 2:
-        raise UsageError("this benchmark needs root and at least two CPUs", hint="run it with sudo")
     rows: list[dict[str, Any]] = []
     for policy, noisy in CASES:
         progress(f"CPU policy {policy}, {'beside a noisy neighbour' if noisy else 'alone'}")
-        measured = _measure(policy, noisy, runs, seconds)
+        with one_node(policy, noisy=noisy) as cluster:
+            measured = [_probe(cluster, f"probe{run}", seconds) for run in range(runs)]
         medians = {key: statistics.median(measurement[key] for measurement in measured) for key in measured[0]}
         rows.append({"policy": policy, "noisy": noisy, **medians, "runs": measured})
     return {"v": 1, "cases": rows, "jitter_ratio": rows[1]["jitter_ms"] / rows[2]["jitter_ms"]}

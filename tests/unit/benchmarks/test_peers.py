@@ -1,4 +1,4 @@
-"""Parsing, reporting and setup of the comparison with Kubernetes and Nomad. `make bench` runs the real programs."""
+"""Parsing, reporting and setup of the comparison with Kubernetes and Nomad. No test runs the real programs."""
 
 from __future__ import annotations
 

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from benchmarks.__main__ import main
-from benchmarks.policies import baselines, rebalance, sites, waits, warm_pool
+from benchmarks.policies import baselines, overcommit, rebalance, sites, waits, warm_pool
 from benchmarks.policies.baselines import QueuedJob
 from benchmarks.policies.planetlab import CLOUDSIM, read_days
 from benchmarks.policies.results import Measured, against_first, markdown_tables
@@ -143,6 +143,35 @@ def test_table_shows_changes_from_the_first_row_and_refuses_a_first_row_of_zero(
 def test_utilisation_counts_only_work_before_the_last_submission_and_needs_a_saturating_load(tmp_path):
     (tmp_path / "swf_nasa").mkdir()
     write_log(tmp_path / "swf_nasa", [(0, 1, 1)] * 3 + [(100, 500, 96), (110, 500, 64), (200, 500, 64)])
-    assert [cell.text for cell in waits.utilisation(tmp_path, half=1, scale=1)] == ["75.0%"] * 3
+    assert [cell.text for cell in waits.utilisation(tmp_path, log=waits.NASA, half=1, scale=1)] == ["75.0%"] * 4
     with pytest.raises(UsageError, match="offers a load of only"):
-        list(waits.utilisation(tmp_path, half=1, scale=100))
+        list(waits.utilisation(tmp_path, log=waits.NASA, half=1, scale=100))
+
+
+def test_estimates_let_a_short_job_run_beside_a_reservation(tmp_path):
+    (tmp_path / "swf_kth").mkdir()
+    jobs = [(0, 1, 1)] * 3 + [(0, 20_000, 50), (100, 30_000, 100), (18_000, 60, 1)]
+    write_log(tmp_path / "swf_kth", jobs)
+    cells = waits.compare(tmp_path, log=waits.KTH, half=1, scales=(1,), policies=waits.DEFAULTS)
+    means = {cell.policy: cell.value for cell in cells if cell.case.endswith("mean")}
+    assert means["Skerry, with estimates"] == pytest.approx(means["EASY, true run times"], abs=0.1)
+    assert means["Skerry, no estimates"] > 2 * means["Skerry, with estimates"]
+
+
+def test_noise_floor_is_zero_for_predictable_loads_and_equals_the_deviation_of_pure_noise():
+    steady = np.tile(np.arange(40.0), (300, 1))
+    assert baselines.noise_floor(steady, nodes=4, history=3) == pytest.approx(0, abs=1e-6)
+    noisy = 50 + np.random.default_rng(0).normal(size=(300, 400))
+    deviation = noisy.reshape(300, 100, 4).sum(axis=2).std(axis=1).mean()
+    assert baselines.noise_floor(noisy, nodes=100, history=3) == pytest.approx(deviation, rel=0.02)
+
+
+def test_overcommit_counts_used_cpu_and_unserved_demand_and_needs_more_vms_than_fit(tmp_path):
+    write_day(tmp_path, [75] * 9, steps=2)
+    one_node = replace(TWO_NODES, nodes=TWO_NODES.nodes[:1])
+    workload = read_days(tmp_path, one_node)["day"]
+    rows = {row.policy: (row.value, row.note) for row in overcommit.used_cpu("day", one_node, workload)}
+    assert rows["No overcommit"] == (75, "0.00%")
+    assert rows["CPU 2"] == (100, "33.33%")  # eight VMs want six of the four cores
+    with pytest.raises(UsageError, match="all VMs fit"):
+        list(overcommit.used_cpu("day", TWO_NODES, workload))
