@@ -102,7 +102,7 @@ def tables(names: tuple[str, ...], only_list: bool, traces: Path) -> int:
         if problem := rerun(table, traces, ROOT / "docs", ROOT / "out/bench"):
             problems[table.name] = problem
         progress(f"{table.name}: {problem or f'rewritten in docs/{table.page}'}")
-    print(f"{len(selected) - len(problems)} of {len(selected)} tables were rewritten")
+    print(f"{len(selected) - len(problems)} of {len(selected)} tables succeeded")
     for name, problem in problems.items():
         print(f"{name} {problem}")
     return 1 if problems else 0
@@ -797,7 +797,7 @@ def forecast(traces: Path, output: str) -> int:
 
 @bench.command()
 @traces_option
-@_parts_option("first-half", "second-half", "kth", "saturated")
+@_parts_option("nasa", "kth", "saturated")
 @output_option
 def waits(traces: Path, parts: tuple[str, ...], output: str) -> int:
     """Compare the waits and utilisation of Skerry's queue with first fit and EASY backfilling."""

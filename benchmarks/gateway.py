@@ -32,6 +32,8 @@ from benchmarks.machine import cpu_s, machine, memory_mib
 from cluster.net.connector import tcp_connector
 from cluster.runtime.compat import patch_asyncio_timeout
 from scheduler.model.networking.catalog import Endpoint, Service, ServicePort
+from scheduler.model.networking.routes import RouteSpec
+from scheduler.model.responses.catalog import CatalogResponse
 from scheduler.model.types import PortMapping
 
 CONNECTIONS = 32
@@ -110,19 +112,27 @@ def markdown_table(result: dict[str, Any]) -> str:
 
 def _catalog(ports: dict[str, int]) -> bytes:
     """Return a catalog with a route /NAME to each port."""
-    return msgspec.json.encode({
-        "generation": 0,
-        "index": 1,
-        "services": [Service("default", name, "", (ServicePort(port=80),), (f"default/{name}",)) for name in ports],
-        "endpoints": [
+    routes = {
+        f"default/{name}": {"name": name, "match": {"path": f"/{name}"}, "backends": [{"service": name}]}
+        for name in ports
+    }
+    catalog = CatalogResponse(
+        generation=0,
+        provisional=False,
+        index=1,
+        service_range="",
+        network=None,
+        services=tuple(Service("default", name, "", (ServicePort(port=80),), (f"default/{name}",)) for name in ports),
+        endpoints=tuple(
             Endpoint(f"default/{name}.0", 1, "", "a1", "127.0.0.1", (PortMapping("", "TCP", 80, port),), ready=True)
             for name, port in ports.items()
-        ],
-        "routes": {
-            f"default/{name}": {"name": name, "match": {"path": f"/{name}"}, "backends": [{"service": name}]}
-            for name in ports
-        },
-    })  # fmt: skip
+        ),
+        policies=(),
+        jobs=(),
+        nodes={},
+        routes=msgspec.convert(routes, dict[str, RouteSpec]),
+    )
+    return msgspec.json.encode(catalog)
 
 
 @contextlib.contextmanager
@@ -181,7 +191,9 @@ def _added_memory_mb(port: int, pid: int) -> float:
     before_bytes = memory_mib([pid]) * (1 << 20)
     with contextlib.closing(http.client.HTTPConnection("127.0.0.1", port, timeout=60)) as connection:
         connection.request("POST", "/large", [CHUNK] * (BODY_BYTES // len(CHUNK)), {"Content-Length": str(BODY_BYTES)})
-        _receive(connection.getresponse().read)
+        response = connection.getresponse()
+        assert response.status == http.client.OK, f"HTTP {response.status}: {response.read(1000)!r}"
+        _receive(response.read)
     peak_kib = int(Path(f"/proc/{pid}/status").read_text().partition("VmHWM:")[2].split()[0])
     return (peak_kib * 1024 - before_bytes) / 1e6
 

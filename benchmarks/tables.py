@@ -14,6 +14,7 @@ import shutil
 import signal
 import subprocess
 import sys
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
@@ -21,6 +22,7 @@ from msgspec import Struct
 
 from benchmarks.datasets.sources import DATA_SETS
 from benchmarks.machine import machine
+from benchmarks.raft.peers import etcd
 from skerry.errors import UsageError
 from testbed.doc_tables import rewrite_table
 
@@ -39,8 +41,10 @@ class Table(Struct, frozen=True):
         page: Relative to ``docs``.
         data: The data sets that it reads.
         programs: Those that must be on the PATH.
+        debian_packages: Those that have no program to look for, each with one of its files.
         packages: The optional Python packages that it imports.
         is_timed: Whether its figures depend on the machine and its load. The others are replays in virtual time.
+        has_goal: It prints only when it has finished, and then exits with 1 if its result is bad.
     """
 
     name: str
@@ -49,9 +53,11 @@ class Table(Struct, frozen=True):
     page: str = "component-benchmarks.md"
     data: tuple[str, ...] = ()
     programs: tuple[str, ...] = ()
+    debian_packages: Mapping[str, str] = {}
     packages: tuple[str, ...] = ()
     needs_root: bool = False
     is_timed: bool = True
+    has_goal: bool = False
 
 
 def _part(benchmark: str, part: str, minutes: float, *data: str, page: str = "component-benchmarks.md") -> Table:
@@ -63,8 +69,7 @@ def _replay(name: str, minutes: float, *data: str, page: str = "component-benchm
 
 
 TABLES: Final = (
-    _part("waits", "first-half", 2, "swf_nasa"),
-    _part("waits", "second-half", 4, "swf_nasa"),
+    _part("waits", "nasa", 4, "swf_nasa"),
     _part("waits", "kth", 3, "swf_kth"),
     _part("waits", "saturated", 6, "swf_nasa", "swf_kth"),
     _replay("overcommit", 1, "planetlab"),
@@ -89,7 +94,7 @@ TABLES: Final = (
         is_timed=False,
     ),
     Table("sites-overhead", "benchmarks sites --part overhead", 1, "guides/sites.md"),
-    Table("raft", "benchmarks raft", 15),
+    Table("raft", "benchmarks raft", 15, debian_packages=etcd.PACKAGES),
     Table("state", "benchmarks state --jobs 1,1000,100000", 4),
     Table("place", "benchmarks place", 5),
     Table("available", "benchmarks.available", 1),
@@ -100,10 +105,16 @@ TABLES: Final = (
     Table("network-change", "benchmarks network change", 3, needs_root=True),
     Table("gateway", "benchmarks gateway", 2, programs=("wrk", "haproxy")),
     Table("autoscale", "benchmarks autoscale", 4, needs_root=True),
-    Table("calibration", "benchmarks calibration --parallel 2", 40, needs_root=True),
+    Table("calibration", "benchmarks calibration --parallel 2", 40, needs_root=True, has_goal=True),
     Table("histories", "benchmarks histories", 4),
-    Table("capture", "benchmarks.capture", 4, needs_root=True),
-    Table("image-cache", "benchmarks.image_cache", 10, programs=("docker",), needs_root=True),
+    Table("capture", "benchmarks.capture", 4, needs_root=True, has_goal=True),
+    Table(
+        "image-cache",
+        "benchmarks.image_cache",
+        10,
+        programs=("docker", "docker-registry", "skopeo", "busybox"),
+        needs_root=True,
+    ),
     Table("report", "benchmarks.report_open", 2, programs=("chromium",)),
     Table("drivers", "benchmarks drivers", 4, "guides/runtimes.md", needs_root=True),
     Table("precopy", "benchmarks precopy", 8, "guides/runtimes.md", needs_root=True),
@@ -131,6 +142,7 @@ def missing(table: Table, traces: Path) -> list[str]:
     """Return what a table needs and this machine lacks."""
     lacking = ["root"] if table.needs_root and os.geteuid() else []
     lacking += [f"the program {name}" for name in table.programs if shutil.which(name) is None]
+    lacking += [f"Debian's {name}" for name, file in table.debian_packages.items() if not Path(file).exists()]
     lacking += [f"the Python package {name}" for name in table.packages if importlib.util.find_spec(name) is None]
     for data_set in DATA_SETS:
         paths = [traces / data_set.name / file.name for file in data_set.files]
@@ -143,7 +155,7 @@ def rerun(table: Table, traces: Path, docs: Path, out: Path) -> str | None:
     """Run a table's command, and rewrite its block in `docs` if it succeeds. Its output stays in ``out/NAME.md``.
 
     Returns:
-        Why the block was not rewritten, or None if it was.
+        What went wrong, or None.
     """
     if lacking := missing(table, traces):
         return f"skipped: it needs {', '.join(lacking)}"
@@ -156,15 +168,18 @@ def rerun(table: Table, traces: Path, docs: Path, out: Path) -> str | None:
         code = _run(arguments, output, timeout_s)
     except subprocess.TimeoutExpired:
         return f"failed: it was stopped after {timeout_s / 60:g} minutes"
-    if code:
+    text = output.read_text(encoding="utf-8").strip()
+    # Keeping the old figures of such a run would publish only good results.
+    missed_goal = table.has_goal and code == 1 and bool(text)
+    if code and not missed_goal:
         return f"failed: exit code {code}; see its errors above, and its output in {output}"
-    if not (text := output.read_text(encoding="utf-8").strip()):
+    if not text:
         return "failed: it printed nothing"
     try:
         rewrite_table(docs / table.page, f"bench {table.name}", f"{text}\n\n*{_provenance(table)}*")
     except (UsageError, OSError) as error:
         return f"failed: {error}; the table is in {output}"
-    return None
+    return "missed its goal: the table was rewritten with that result" if missed_goal else None
 
 
 def _run(arguments: list[str], output: Path, timeout_s: float) -> int:

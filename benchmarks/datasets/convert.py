@@ -12,7 +12,7 @@ import io
 import tarfile
 import zlib
 from collections.abc import Iterable, Sequence
-from datetime import datetime
+from datetime import UTC, datetime
 from pathlib import PurePosixPath
 from typing import Final
 
@@ -75,11 +75,11 @@ def azure_cpu(data: bytes) -> str:
 def azure_llm(data: bytes) -> str:
     """Replace each timestamp by the seconds since the first request, rounded to milliseconds."""
     records = _records(data)
-    first = datetime.fromisoformat(records[0]["TIMESTAMP"])
+    # Subtract floats, not datetimes. The two round half a millisecond differently, and the digest depends on that.
+    times_s = [datetime.fromisoformat(record["TIMESTAMP"]).replace(tzinfo=UTC).timestamp() for record in records]
     rows = []
-    for record in records:
-        arrival = datetime.fromisoformat(record["TIMESTAMP"]) - first
-        rows.append((round(arrival.total_seconds(), 3), record["ContextTokens"], record["GeneratedTokens"]))
+    for time_s, record in zip(times_s, records, strict=True):
+        rows.append((round(time_s - times_s[0], 3), record["ContextTokens"], record["GeneratedTokens"]))
     return _table(("arrival_s", "context_tokens", "generated_tokens"), rows)
 
 

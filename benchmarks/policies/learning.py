@@ -61,7 +61,11 @@ def days(vms: Workload, jobs: Workload, first_day: int) -> list[Workload]:
 
 
 def policies(traces: Path, algorithms: Sequence[str], episodes: int, seed: int, say: Callable[[str], None]) -> str:
-    """Train on the first PlanetLab day, evaluate on all others, and return a Markdown table. Raises UsageError."""
+    """Train on the first PlanetLab day, and evaluate on all others. Raises UsageError.
+
+    Returns:
+        A Markdown table of the two profiles, the best fixed policy and the learned ones. `say` gets every score.
+    """
     first, *others = read_days(traces, CLUSTER).values()
     logs = sorted((traces / "swf_nasa").glob("*.csv*"))
     if not others or not logs:
@@ -83,7 +87,8 @@ def policies(traces: Path, algorithms: Sequence[str], episodes: int, seed: int, 
         f"| policy | reward | better than spread | latency | cost | moves a day | days better than {best.policy} |",
         "| --- | ---: | ---: | ---: | ---: | ---: | ---: |",
     ]
-    for score in (*scores, *learned):
+    shown = [score for score in scores if score is best or score.policy in ("spread", "binpack")]
+    for score in (*shown, *learned):
         wins = sum(own > other for own, other in zip(score.rewards, best.rewards, strict=True))
         lines.append(
             f"| {score.policy} | {score.reward:.3f} | {1 - score.reward / scores[0].reward:.1%} | {score.latency:.2f} "

@@ -30,7 +30,6 @@ GIB: Final = 1 << 30
 BALANCE: Final = RebalancePolicy(strategies=("balance",))
 CONSOLIDATE: Final = RebalancePolicy(strategies=("consolidate",))
 DEFRAGMENT: Final = RebalancePolicy(strategies=("defragment",))
-SHORT_WINDOW_S: Final = 300
 OVERCOMMIT: Final = Overcommit(cpu_percent=300)
 EQUAL_NODES: Final = Description(nodes=(Node(4000, 64 * GIB),) * 100, overcommit=OVERCOMMIT)
 VMS_PER_NODE: Final = 12
@@ -69,12 +68,9 @@ def balance_day(day: str, description: Description, workload: Workload) -> Itera
         raise UsageError(f"{day}: the VMs fill every node, so none can move", hint="use a day with fewer VMs")
     yield Measured("No rebalancing", deviation(still))
 
-    short = replace(BALANCE, window_seconds=SHORT_WINDOW_S)
-    for label, policy in (("`balance`", BALANCE), (f"`balance --window {SHORT_WINDOW_S}`", short)):
-        replay = Replay(
-            description, workload, Policy(name="balance", rebalance=_once_per_sample(policy, description))
-        ).run()
-        yield Measured(label, deviation(replay), f"{complete_figures(day, replay)['moves']:,.0f}")
+    policy = Policy(name="balance", rebalance=_once_per_sample(BALANCE, description))
+    replay = Replay(description, workload, policy).run()
+    yield Measured("`balance`", deviation(replay), f"{complete_figures(day, replay)['moves']:,.0f}")
 
     slots = {attempt.job: attempt.slot for attempt in still.cluster.running.values()}
     first, size = np.array([slots[job] for job in still.outcomes]), description.nodes[0].cpu_millicores

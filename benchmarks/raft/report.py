@@ -24,35 +24,35 @@ def _rows(depths: list[int]) -> list[Row]:
     for figure, unit, digits in (("per_s", "writes/s", 0), ("p50_ms", "p50 ms", 2), ("p99_ms", "p99 ms", 2)):
         ours = "commits_per_s" if figure == "per_s" else figure
         for depth in depths:
-            label, ratio = f"{unit} inside the leader, {depth} outstanding", f"inside_{figure}_{depth}_over_etcd"
+            label, ratio = f"{unit}, {depth} outstanding", f"inside_{figure}_{depth}_over_etcd"
             rows.append((label, f"{ours}_{depth}", f"etcd_{figure}_{depth}", ratio, digits))
     return [
         *rows,
         (
-            f"writes/s inside the leader, {many} outstanding, against PySyncObj",
+            f"writes/s, {many} outstanding, against PySyncObj",
             f"commits_per_s_{many}", f"pysyncobj_per_s_{many}", f"inside_per_s_{many}_over_pysyncobj", 0,
         ),
         (
-            "writes/s, an HTTP request each, 64 outstanding (etcd: JSON gateway)",
+            "HTTP writes/s, 64 outstanding",
             "http_per_s_64", "etcd_http_per_s_64", "http_per_s_64_over_etcd_gateway", 0,
         ),
         (
-            "linearizable reads/s, an HTTP request each, 64 outstanding",
+            "HTTP linearizable reads/s, 64 outstanding",
             "reads_per_s_64", "etcd_reads_per_s_64", "reads_per_s_64_over_etcd", 0,
         ),
         *(
             (
-                f"CPU s of all replicas for 1,000 writes inside the leader, {depth} outstanding",
+                f"CPU ms per write, {depth} outstanding",
                 f"cpu_s_per_1000_{depth}", f"etcd_cpu_s_per_1000_{depth}", f"cpu_{depth}_over_etcd", 3,
             )
             for depth in depths
         ),
         (
-            "… an HTTP request each, 64 outstanding", "http_cpu_s_per_1000_64", "etcd_http_cpu_s_per_1000_64",
+            "… per HTTP write, 64 outstanding", "http_cpu_s_per_1000_64", "etcd_http_cpu_s_per_1000_64",
             "http_cpu_64_over_etcd_gateway", 3,
         ),
         (
-            "… for 1,000 linearizable reads, 64 outstanding", "reads_cpu_s_per_1000_64", "etcd_reads_cpu_s_per_1000_64",
+            "… per linearizable read, 64 outstanding", "reads_cpu_s_per_1000_64", "etcd_reads_cpu_s_per_1000_64",
             "reads_cpu_64_over_etcd", 3,
         ),
         ("memory of a replica after the loads, MiB", "memory_mib", "etcd_memory_mib", "memory_over_etcd", 0),

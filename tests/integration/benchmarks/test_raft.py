@@ -27,7 +27,7 @@ async def test_short_run_reports_every_figure(monkeypatch: pytest.MonkeyPatch) -
     assert result["ratios"]["batching_16_over_1"]["median"] > 1, "callers at the same time share writes"
     assert not [name for name in result["ratios"] if "etcd" in name], "no ratio to what was not measured"
     table = markdown_table(result)
-    assert "| writes/s inside the leader, 16 outstanding |" in table
+    assert "| writes/s, 16 outstanding |" in table
     assert "leader killed" not in table
 
 

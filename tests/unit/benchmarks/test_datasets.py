@@ -134,9 +134,9 @@ def test_times_and_values_are_rounded_and_gaps_stay_empty():
     usage = b"timestamp,cpu_usage,assigned_mem\n0,10.6,1.0\n1814400,9.0,1.0"
     assert convert.azure_cpu(usage).split()[1:] == ["0,11"]
     requests = (
-        b"TIMESTAMP,ContextTokens,GeneratedTokens\n2023-01-01 00:00:59.5000000,1,2\n2023-01-01 00:01:01.2096000,3,4"
+        b"TIMESTAMP,ContextTokens,GeneratedTokens\n2023-11-16 18:15:46.6805900,1,2\n2023-11-16 18:17:47.9710900,3,4"
     )
-    assert convert.azure_llm(requests).split()[1:] == ["0.0,1,2", "1.71,3,4"]
+    assert convert.azure_llm(requests).split()[1:] == ["0.0,1,2", "121.291,3,4"]  # exactly between two milliseconds
     grids = [f"timestamp,NG,avg_CI\n2022-01-01 05:00:00+00:00,1,{grams}".encode() for grams in (1.26, "", 3, 4)]
     assert convert.grid_carbon(*grids).splitlines()[1:] == ["2022-01-01 05:00,1.3,,3.0,4.0"]
     pings = convert.region_latency(*[b"1/2/3/0.5:us\n5/6/7/0.1:asia\n"] * len(convert.REGIONS))

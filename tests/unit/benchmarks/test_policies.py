@@ -143,16 +143,16 @@ def test_table_shows_changes_from_the_first_row_and_refuses_a_first_row_of_zero(
 def test_utilisation_counts_only_work_before_the_last_submission_and_needs_a_saturating_load(tmp_path):
     (tmp_path / "swf_nasa").mkdir()
     write_log(tmp_path / "swf_nasa", [(0, 1, 1)] * 3 + [(100, 500, 96), (110, 500, 64), (200, 500, 64)])
-    assert [cell.text for cell in waits.utilisation(tmp_path, log=waits.NASA, half=1, scale=1)] == ["75.0%"] * 4
+    assert [cell.text for cell in waits.utilisation(tmp_path, log=waits.NASA, scale=1)] == ["75.0%"] * 4
     with pytest.raises(UsageError, match="offers a load of only"):
-        list(waits.utilisation(tmp_path, log=waits.NASA, half=1, scale=100))
+        list(waits.utilisation(tmp_path, log=waits.NASA, scale=100))
 
 
 def test_estimates_let_a_short_job_run_beside_a_reservation(tmp_path):
     (tmp_path / "swf_kth").mkdir()
     jobs = [(0, 1, 1)] * 3 + [(0, 20_000, 50), (100, 30_000, 100), (18_000, 60, 1)]
     write_log(tmp_path / "swf_kth", jobs)
-    cells = waits.compare(tmp_path, log=waits.KTH, half=1, scales=(1,), policies=waits.DEFAULTS)
+    cells = waits.compare(tmp_path, log=waits.KTH, scales=(1,))
     means = {cell.policy: cell.value for cell in cells if cell.case.endswith("mean")}
     assert means["Skerry, with estimates"] == pytest.approx(means["EASY, true run times"], abs=0.1)
     assert means["Skerry, no estimates"] > 2 * means["Skerry, with estimates"]

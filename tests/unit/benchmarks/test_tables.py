@@ -13,7 +13,8 @@ from benchmarks.tables import ROOT, TABLES, Table
 
 PROGRAMS = {
     "good": "print('| new |')",
-    "crashes": "print('| half |'); raise SystemExit(3)",
+    "crashes": "print('| half |'); raise SystemExit(1)",
+    "bad": "print('| worse |'); raise SystemExit(1)",
     "silent": "",
     "hangs": "import time; time.sleep(60)",
 }
@@ -29,6 +30,7 @@ def page(tmp_path, monkeypatch):
         Table("silent", "silent", 1),
         Table("hangs", "hangs", 0.0005),
         Table("lacking", "good", 1, data=("nyc_taxi",), programs=("no-such-program",)),
+        Table("bad", "bad", 1, has_goal=True),
         Table("good", "good", 1),
     )
     monkeypatch.setattr(tables, "ROOT", tmp_path)
@@ -42,12 +44,14 @@ def page(tmp_path, monkeypatch):
 
 def test_failed_and_skipped_tables_keep_their_figures_and_are_reported_while_the_others_run(page, tmp_path, capsys):
     assert main(["tables", "--traces", str(tmp_path)]) == 1
-    summary, crashes, silent, hangs, lacking = capsys.readouterr().out.splitlines()
-    assert summary == "1 of 5 tables were rewritten"
-    assert crashes.startswith("crashes failed: exit code 3")
+    summary, crashes, silent, hangs, lacking, bad = capsys.readouterr().out.splitlines()
+    assert summary == "1 of 6 tables succeeded"
+    assert crashes.startswith("crashes failed: exit code 1")
     assert silent == "silent failed: it printed nothing"
     assert hangs.startswith("hangs failed: it was stopped")
     assert lacking.startswith("lacking skipped: it needs the program no-such-program, the data set nyc_taxi")
+    assert bad.startswith("bad missed its goal")
+    assert "| worse |" in page.read_text()
     assert page.read_text().count("\nold\n") == 4
     assert "<!-- begin bench good -->\n| new |\n\n*Skerry " in page.read_text()
 
