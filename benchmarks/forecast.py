@@ -198,11 +198,10 @@ def markdown_table(result: dict[str, Any]) -> str:
             lines.append(f"| {name} | {row['steps_ahead']} | {' | '.join(errors)} |")
     lines += [
         "",
-        "| load | scaling | under-provisioned hours | ratio | instance-hours | ratio |",
-        "| --- | --- | ---: | ---: | ---: | ---: |",
+        "| load | scaling | under-provisioned hours | instance-hours |",
+        "| --- | --- | ---: | ---: |",
     ]
     for case, runs in result["replay"].items():
         for name, run in runs.items():
-            cells = [f"{hours:,.0f} | {hours / (runs['reactive'][key] or math.nan):.2f}" for key, hours in run.items()]
-            lines.append(f"| {case} | {name} | {' | '.join(cells)} |")
+            lines.append(f"| {case} | {name} | {run['under_provisioned_h']:,.0f} | {run['instance_h']:,.0f} |")
     return "\n".join(lines)

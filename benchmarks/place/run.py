@@ -278,7 +278,7 @@ def markdown_table(result: dict[str, Any]) -> str:
     place_of = result["environment"]
     head = (
         f"{place_of['allocations']:,} allocations of {place_of['classes']} classes on {place_of['nodes']:,} nodes, "
-        f"{result['runs']} runs ({place_of['cpu']}, Python {place_of['python']})."
+        f"{result['runs']} runs."
     )
     return "\n".join(["| figure | median |", "| --- | ---: |", *rows, "", head])
 

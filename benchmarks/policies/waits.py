@@ -107,7 +107,7 @@ def _saturated(traces: Path) -> Iterator[Cell]:
 
 
 PARTS: Final = {
-    "nasa": partial(compare, log=NASA, scales=(0.9, 0.8, 0.7)),
+    "nasa": partial(compare, log=NASA, scales=(0.8, 0.7)),
     "kth": partial(compare, log=KTH, scales=(1, 0.8)),
     "saturated": _saturated,
 }

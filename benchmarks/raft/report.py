@@ -80,9 +80,7 @@ def _sentences(result: dict[str, Any]) -> list[str]:
     lines = [
         f"Medians (minimum–maximum) of {result['runs']} rounds with loads of "
         f"{where['seconds']:g} s, the systems in turn,"
-        f" each alone; {where['value_bytes']}-byte values; {where['replicas']} replicas and the load on"
-        f" {where['cpus']} CPUs ({where['cpu']}, kernel {where['kernel']}, "
-        f"Python {where['python']}). Other processes used"
+        f" each alone; {where['value_bytes']}-byte values; {where['replicas']} replicas. Other processes used"
         f" {min(foreign):.0%} to {max(foreign):.0%} of the machine.",
         "",
         f"The disk alone: {results['disk_p50_ms']['median']:.3f} ms a synced write (p99"
