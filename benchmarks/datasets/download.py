@@ -11,8 +11,8 @@ import aiohttp
 
 from benchmarks.datasets.convert import MALFORMED, gunzip
 from benchmarks.datasets.sources import DataSet, File
+from cluster.errors import SkerryError
 from cluster.runtime.files import replace_file
-from skerry.errors import SkerryError
 
 DOWNLOAD_BYTES_MAX: Final = 256 << 20
 DOWNLOAD_TIMEOUT_S: Final = 600

@@ -6,7 +6,7 @@ log was not used for any choice, and has its users' own estimates.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -106,7 +106,7 @@ def _saturated(traces: Path) -> Iterator[Cell]:
     yield from utilisation(traces, log=KTH, scale=0.62)
 
 
-PARTS: Final = {
+PARTS: Final[dict[str, Callable[[Path], Iterator[Cell]]]] = {
     "nasa": partial(compare, log=NASA, scales=(0.8, 0.7)),
     "kth": partial(compare, log=KTH, scales=(1, 0.8)),
     "saturated": _saturated,
