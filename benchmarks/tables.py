@@ -81,7 +81,7 @@ TABLES: Final = (
     _replay("deadlines", 3, "swf_nasa", page="guides/deadlines.md"),
     _replay("warm-pool", 1, "azure_llm", page="guides/functions.md"),
     _part("sites", "carbon", 3, "grid_carbon", page="guides/sites.md"),
-    _part("sites", "nasa", 5, "grid_carbon", "swf_nasa", page="guides/sites.md"),
+    _part("sites", "nasa", 8, "grid_carbon", "swf_nasa", page="guides/sites.md"),
     _part("sites", "latency", 1, "region_latency", page="guides/sites.md"),
     _part("sites", "cost", 1, "planetlab", page="guides/sites.md"),
     Table(
