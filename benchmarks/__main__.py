@@ -788,7 +788,7 @@ def _compare(parts: Mapping[str, Callable[[Path], Iterable[Cell]]], traces: Path
 @output_option
 def forecast(traces: Path, output: str) -> int:
     """Compare the load forecaster with simple rules, and predictive with reactive scaling, on recorded traces."""
-    from benchmarks.forecast import markdown_table, run_bench
+    from benchmarks.policies.forecast import markdown_table, run_bench
 
     result = run_bench(traces, progress)
     print_json(result) if output == "json" else print(markdown_table(result))

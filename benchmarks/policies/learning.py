@@ -11,7 +11,7 @@ import msgspec
 import numpy as np
 from msgspec.structs import replace
 
-from benchmarks.forecast import TRACES, read_load
+from benchmarks.policies.forecast import TRACES, read_load
 from benchmarks.policies.planetlab import read_days
 from scheduler.model.resources import Overcommit
 from scheduler.usage.forecast import MAX_HISTORY_STEPS, SEASONS_MS, History, forecast

@@ -3,7 +3,7 @@
 import pytest
 
 from benchmarks.__main__ import main
-from benchmarks.forecast import START_S, Trace, accuracy, replay
+from benchmarks.policies.forecast import START_S, Trace, accuracy, replay
 from scheduler.model.features.autoscaling import Predictive
 
 TRACE = Trace("square", step_s=600, season=6, first=48)
