@@ -213,9 +213,9 @@ def _numbers(option: str, text: str, most: int) -> list[int]:
 )
 @click.option(
     "--policy",
-    default="fragmentation",
+    default="default",
     show_default=True,
-    help="Placement profile: fragmentation (or fgd), binpack, spread or balanced.",
+    help="Placement profile: default (none is set), fragmentation (or fgd), binpack, spread or balanced.",
 )
 @click.option("--seeds", type=click.IntRange(1, 1000), default=3, show_default=True, help="Orders of arrival.")
 @output_option

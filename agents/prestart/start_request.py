@@ -53,6 +53,8 @@ def spec_of(assignment: Assignment, generation: int = 0, launch: Launch | None =
         **_names_of(workload.task),
         "mounts": [msgspec.to_builtins(mount) for mount in launch.mounts],
     }
+    if assignment.mems:
+        spec["mems"] = list(assignment.mems)
     if launch.driver != PROCESS:
         spec["driver"] = launch.driver
     if launch.secret_variables:

@@ -289,6 +289,8 @@ class Spec(Struct, frozen=True, kw_only=True, dict=True):
     """A directory that keeps what the workload writes to `rootfs` for its next run. Empty to start afresh."""
     cpus: Annotated[tuple[Cpu, ...], Meta(max_length=CPUS_MAX - 1)] = ()
     """The workload's exclusive CPUs."""
+    mems: Annotated[tuple[Cpu, ...], Meta(max_length=CPUS_MAX)] = ()
+    """The NUMA nodes to which the memory of a workload with `cpus` is bound. Empty allows all."""
     io: tuple[Amount, ...] = ()
     """Empty, or the limits per disk and second: bytes read, bytes written, reads, writes."""
     devices: Devices = ()

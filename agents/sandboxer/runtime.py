@@ -136,6 +136,7 @@ class Launcher:
             spec.cpus,
             spec.io,
             spec.denied_devices,
+            mems=spec.mems,
             pod=protocol.directory_name(*spec.meta.pod_key) if spec.meta.pod else "",
         )
         if spec.shared:

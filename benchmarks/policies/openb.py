@@ -1,7 +1,7 @@
 """Measure GPU packing on Alibaba's openb trace with `skerry.replay`.
 
 The method follows Weng et al. (USENIX ATC 2023, §6). Tasks arrive in random order until they have requested 130 % of
-the cluster's GPUs. No task ends. Each is submitted as a job, which is stopped if it cannot be placed immediately.
+the cluster's GPUs. No task ends. Each is submitted as a batch job, and stopped if it cannot be placed at once.
 Fragmentation is measured when 100 % have been requested, and allocation at the end.
 """
 
@@ -26,8 +26,8 @@ from skerry.replay.summary import summarise
 from skerry.replay.workloads import FILL_PERIOD_MS, read_openb_jobs, read_workload
 
 ARRIVALS_PERCENT: Final = 130
-POLICIES: Final = {**{name: name for name in BUILT_IN}, "fgd": FRAGMENTATION.name}
-"""The placement profile of each policy; ``fgd`` is the paper's name for ``fragmentation``."""
+POLICIES: Final = {"default": None, **{name: name for name in BUILT_IN}, "fgd": FRAGMENTATION.name}
+"""The placement profile of each policy. ``default`` selects none, and ``fgd`` is the paper's ``fragmentation``."""
 
 _OTHERS: Final = ("random", "dotprod", "clustering", "packing", "bestfit", "fgd")
 PUBLISHED: Final = {

@@ -160,4 +160,5 @@ def _cpus(node: NodeProfile) -> Cpus:
     if not node.topology_policy:
         return NO_CPUS
     cores = [(cpu % 2, (cpu,)) for cpu in range(1, node.cpu_millicores // 1000 + 1)]
-    return msgspec.convert((cores, node.topology_policy), Cpus)
+    memory_bytes = [node.numa_memory_bytes] * 2 if node.numa_memory_bytes and node.topology_policy != "none" else []
+    return msgspec.convert((cores, node.topology_policy, memory_bytes), Cpus)

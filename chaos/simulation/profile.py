@@ -77,6 +77,8 @@ class NodeProfile(Struct, frozen=True):
     """The amount of the extended resource `FPGA`."""
     topology_policy: str = ""
     """If set, the node has the static CPU policy and two NUMA nodes."""
+    numa_memory_bytes: int = 0
+    """The memory of each of them. With 0, the agent reports none."""
 
 
 class RaftProfile(Struct, frozen=True):
@@ -228,7 +230,9 @@ def _assign_cpu_policies(rng: Random, nodes: tuple[NodeProfile, ...]) -> tuple[N
     if rng.randrange(100) >= STATIC_CPUS_PERCENT:
         return nodes
     policies = ("", "none", "best-effort", "restricted", "single-numa-node")
-    return tuple(replace(node, topology_policy=rng.choice(policies)) for node in nodes)
+    nodes = tuple(replace(node, topology_policy=rng.choice(policies)) for node in nodes)
+    # Enough for one or two of the workload's jobs with exclusive CPUs, so that memory runs out before the CPUs do.
+    return tuple(replace(node, numa_memory_bytes=rng.choice((0, 24, 24, 40)) << 20) for node in nodes)
 
 
 def _raft(rng: Random, reads: Random) -> RaftProfile:

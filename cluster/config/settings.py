@@ -154,7 +154,7 @@ class AgentSection(_Section, frozen=True):
     ] = ""
     topology_policy: Annotated[
         Literal["none", "best-effort", "restricted", "single-numa-node"],
-        Meta(description="how an allocation's GPUs and exclusive CPUs are aligned with NUMA nodes"),
+        Meta(description="how an allocation's GPUs, exclusive CPUs and memory are aligned with NUMA nodes"),
     ] = "none"
     gpus: Annotated[
         Gpus, Meta(description="GPU count and model, such as 4:A100, or none; empty = detect with NVML")

@@ -22,6 +22,8 @@ class Node(Applied, frozen=True, tag="node"):
     pool: str = ""
     address: str = ""
     subnet: str = ""
+    numa_memory: list[int] = []
+    """The bytes of memory that can be bound to each NUMA node."""
     by: str = ""
     """The replica that declared the node lost."""
     silent_ms: int = 0
@@ -143,6 +145,8 @@ class Place(Applied, frozen=True, tag="place"):
     """The `devices`, and the `thousandths` of each."""
     cpus: list[int] = []
     """The exclusive CPUs."""
+    mems: list[int] = []
+    """The NUMA nodes to which the requested memory is bound."""
     volumes: dict[str, bool] = {}
     driver: str = ""
     held: dict[str, int] = {}

@@ -51,7 +51,7 @@ Verdicts = NDArray[np.uint8]
 def filter_names(request: PlacementRequest) -> tuple[str, ...]:
     """Return the names of the request's filters, in order."""
     last = ("volumes",) * (request.volumes is not None) + (EXCLUSIVE_CPUS,) * bool(request.exclusive_cpus)
-    last += (NUMA,) * bool(request.gpu_thousandths)
+    last += (NUMA,) * bool(request.gpu_thousandths or request.bound_bytes)
     return (*FILTERS[:_RESOURCES_END], *sorted(request.extended), *FILTERS[_RESOURCES_END:], *last)
 
 
@@ -93,7 +93,7 @@ def cpus_free(view: ClusterView, count: int) -> Mask:
 def numa_aligned(view: ClusterView, request: PlacementRequest) -> Mask:
     """Return False for the nodes that have enough free GPUs, but whose topology policy does not admit the request."""
     passes, need = np.ones(len(view), dtype=bool), request.hardware
-    if view.numa and need.gpu_thousandths:
+    if view.numa and (need.gpu_thousandths or need.bound_bytes):
         for slot in np.flatnonzero(gpu_free(view, need.gpu_thousandths)).tolist():
             passes[slot] = slot not in view.numa or view.hardware(slot).is_aligned(need)
     return passes
@@ -118,7 +118,7 @@ def verdicts(view: ClusterView, request: PlacementRequest, used: ByResource) -> 
         passes.append(volumes_mask(view, request.volumes))
     if request.exclusive_cpus:
         passes.append(cpus_free(view, request.exclusive_cpus))
-    if request.gpu_thousandths:
+    if request.gpu_thousandths or request.bound_bytes:
         passes.append(numa_aligned(view, request))
     found = np.full(len(view), FITS, dtype=np.uint8)
     # Backwards, so that the first filter that a node fails overwrites the later ones.

@@ -86,7 +86,9 @@ class ClusterView(Struct, frozen=True):
     scorers: tuple[Scorer, ...] = ()
     """The features' scores. A scorer is replaced by a new object on each change of its data."""
     numa: Mapping[int, Layout] = {}
-    """By slot, the nodes whose topology policy applies to their GPUs."""
+    """By slot, the nodes whose topology policy applies to their GPUs or their memory."""
+    gpu_pools: frozenset[str] = frozenset()
+    """The pools in which most nodes have GPUs. That may include `ALL_POOLS`."""
 
     def hardware(self, slot: int) -> Hardware:
         """Return the free GPUs and exclusive CPUs of one node."""
@@ -145,13 +147,17 @@ class PlacementRequest(Struct, frozen=True):
     """Read only by `filters`. Score tables are shared between allocations, so planners pass `volumes_mask` instead."""
     exclusive_cpus: int = 0
     """How many CPUs it gets for itself on a node with the static CPU policy."""
+    bound_bytes: int = 0
+    """The memory that a topology policy binds to the NUMA nodes of those CPUs."""
     shard: tuple[str, Mask] | None = None
     """The owner and the nodes of the shard to favour instead of `ClusterView.local`, unless the profile packs."""
+    is_batch: bool = False
+    """Whether it belongs to a batch job, which may have another default profile."""
 
     @property
     def hardware(self) -> Need:
-        """The requested GPUs and exclusive CPUs."""
-        return Need(self.gpu_thousandths, self.exclusive_cpus)
+        """The requested GPUs, exclusive CPUs and bound memory."""
+        return Need(self.gpu_thousandths, self.exclusive_cpus, self.bound_bytes)
 
     def needs_unknown_resource(self, view: ClusterView) -> bool:
         """Return whether the request needs an extended resource that no node has."""

@@ -125,9 +125,20 @@ BUILT_IN: Final[Mapping[str, Profile]] = {
 }
 
 
-def profile_name(chosen: Mapping[str, str], own: str, namespace: str) -> str:
-    """Return the job's own profile name, else its namespace's, else the cluster's."""
-    return own or chosen.get(namespace) or chosen.get("") or SPREAD.name
+def profile_name(chosen: Mapping[str, str], own: str, namespace: str, default: Profile = SPREAD) -> str:
+    """Return the job's own profile name, else its namespace's, else the cluster's, else that of `default`."""
+    return own or chosen.get(namespace) or chosen.get("") or default.name
+
+
+def batch_default(view: ClusterView, gpu_thousandths: int, pool: str) -> Profile:
+    """Return the default profile of a batch job: `fragmentation` if it competes for nodes with GPUs.
+
+    A job without GPUs competes too, if other jobs request GPUs and its pool consists mostly of such nodes. Spreading it
+    would take the CPUs of the emptiest nodes and strand their GPUs: on the openb trace, 86 % of the GPUs are then
+    allocated instead of 95 %.
+    """
+    competes = gpu_thousandths or (view.gpu_demand and pool in view.gpu_pools)
+    return FRAGMENTATION if competes and view.gpus is not None else SPREAD
 
 
 def profile_of(view: ClusterView, request: PlacementRequest) -> Profile:
@@ -136,7 +147,8 @@ def profile_of(view: ClusterView, request: PlacementRequest) -> Profile:
     `fragmentation` falls back to `binpack` if no node has GPUs. A profile unknown to this replica falls back to
     `spread`.
     """
-    name = profile_name(view.profile_names, request.profile, request.incoming.namespace)
+    default = batch_default(view, request.gpu_thousandths, request.pool) if request.is_batch else SPREAD
+    name = profile_name(view.profile_names, request.profile, request.incoming.namespace, default)
     profile = BUILT_IN.get(name) or view.profiles.get(name, SPREAD)
     return BINPACK if profile is FRAGMENTATION and view.gpus is None else profile
 

@@ -20,7 +20,7 @@ from msgspec.structs import asdict, replace
 
 from scheduler.engine import constraints, filters, profiles, scores
 from scheduler.engine.filters import FITS, Verdicts
-from scheduler.engine.inputs import ClusterView, PlacementRequest
+from scheduler.engine.inputs import ClusterView, PlacementRequest, Profile
 from scheduler.engine.rules import gpus, selectors, taints, topology_spread
 from scheduler.engine.rules.domain_counts import combined_mask
 from scheduler.engine.rules.resources import format_port
@@ -116,7 +116,7 @@ def quarantine_reason(job: JobRecord) -> str:
 
 def reason_only(state: ClusterState, record: JobRecord, why: str) -> Explanation:
     """Return the result of `explain` for a job whose filters and scores cannot be evaluated."""
-    allocation_counts = views.counts(state.store, record)
+    allocation_counts, default = views.counts(state.store, record), _default_profile(state.cluster_view(), record)
     return Explanation(
         index=state.index,
         job=record.id,
@@ -129,7 +129,7 @@ def reason_only(state: ClusterState, record: JobRecord, why: str) -> Explanation
         nodes=[],
         nearest=None,
         quota=None,
-        profile=profiles.profile_name(state.store.profiles.selected, record.spec.profile, record.namespace),
+        profile=profiles.profile_name(state.store.profiles.selected, record.spec.profile, record.namespace, default),
         profile_reason="",
         scores=[],
         replaced=[],
@@ -224,7 +224,7 @@ def _build_explanation(
         nearest=nearest,
         quota=blocking_quota(state, record),
         profile=profiles.profile_of(view, request).name,
-        profile_reason=_profile_reason(state, record),
+        profile_reason=_profile_reason(state, view, record),
         scores=scores,
         replaced=replacements(state.store, job),
         placements=placement_reasons(state.store, job),
@@ -233,10 +233,24 @@ def _build_explanation(
     )
 
 
-def _profile_reason(state: ClusterState, record: JobRecord) -> str:
+def _default_profile(view: ClusterView, record: JobRecord) -> Profile:
+    spec = record.spec
+    return (
+        profiles.batch_default(view, spec.gpu_thousandths, spec.pool)
+        if spec.workload.kind == "batch"
+        else profiles.SPREAD
+    )
+
+
+def _profile_reason(state: ClusterState, view: ClusterView, record: JobRecord) -> str:
     """Say why the profile that this job uses was selected automatically, or return "" if it was not."""
     table = state.store.profiles
-    return "" if record.spec.profile or record.namespace in table.selected else table.reason
+    if record.spec.profile or record.namespace in table.selected:
+        return ""
+    if "" not in table.selected and _default_profile(view, record) is profiles.FRAGMENTATION:
+        which = "that request GPUs" if record.spec.gpu_thousandths else "in a pool where most nodes have GPUs"
+        return f"fragmentation is the default for batch jobs {which}"
+    return table.reason
 
 
 def _driver_choice(state: ClusterState, record: JobRecord, row: int, best: str | None) -> DriverChoice | None:
@@ -387,6 +401,7 @@ def check_feasible(state: ClusterState, job: ResolvedJob) -> NeverFits | None:
         extended=job.extended,
         pool=job.pool,
         exclusive_cpus=job.exclusive_cpus,
+        bound_bytes=job.bound_bytes,
     )
     verdicts = filters.verdicts(view, request, view.used)
     if (verdicts == FITS).any():
@@ -462,7 +477,7 @@ def _without_attempt(
         left[slot, list(held.devices)] += held.thousandths
     cpus = dict(view.cpus)
     if slot in cpus:
-        cpus[slot] = cpus[slot].released(attempts.cpus.get(row, ()))
+        cpus[slot] = cpus[slot].released(attempts.cpus.get(row, ()), attempts.bound_memory.get(row))
     return replace(view, used=used, ports=ports, gpus=left, cpus=cpus), replace(request, peers=peers)
 
 
@@ -694,7 +709,8 @@ def _capacity_changes(
         enough = _gpus_enough(state, view, request)[slot]
         fix = f"free {wanted} on {node}, which has {left}" if enough else f"add a node with {wanted}"
         changes.append(f"{fix}, or request less")
-    if (cpus := view.cpus.get(slot)) is not None and not cpus.fits(request.exclusive_cpus):
+    cpus = view.cpus.get(slot)
+    if cpus is not None and not is_misaligned and not cpus.fits(request.exclusive_cpus):  # alignment covers the CPUs
         wanted, left = cpus.need_and_have(request.exclusive_cpus)
         enough = cpus.with_free(cpus.sizes).fits(request.exclusive_cpus)
         fix = f"free {wanted} on {node}, which has {left}" if enough else f"add a node with {wanted}"

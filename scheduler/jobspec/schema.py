@@ -306,7 +306,8 @@ class JobSpec(Task, frozen=True, forbid_unknown_fields=True, kw_only=True, omit_
     placement: SitePreferences | None = None
     """Prefer nearer, cheaper or cleaner nodes, or wait for a cleaner hour."""
     scheduler_name: Name | None = field(default=None, name="schedulerName")
-    """The scheduling profile, such as `binpack`. Default: the namespace's profile, or else the cluster's."""
+    """The scheduling profile, such as `binpack`. Default: the namespace's profile, or else the cluster's, or else
+    `fragmentation` for a batch job that competes for GPUs and `spread` for any other."""
 
     @property
     def count(self) -> int:

@@ -223,6 +223,8 @@ class Assignment(Struct, frozen=True, gc=False, array_like=True):
     """How many short runs in a row the earlier attempts ended with. The node's backoff continues from there."""
     hand_back: bool = False
     """Whether the node should end the attempt instead of restarting a failed container. Sent during the backoff."""
+    mems: tuple[int, ...] = ()
+    """The NUMA nodes to which its memory is bound. Empty allows all."""
 
 
 class StopOrder(Struct, frozen=True, gc=False, array_like=True):

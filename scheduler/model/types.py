@@ -684,6 +684,11 @@ class ResolvedJob(Struct, frozen=True, gc=False, array_like=True):
         return 0 if self.cpu_millicores % 1000 or self.is_available else self.cpu_millicores // 1000
 
     @property
+    def bound_bytes(self) -> int:
+        """How much memory a topology policy binds to the NUMA nodes of each allocation's exclusive CPUs."""
+        return self.memory_bytes if self.exclusive_cpus else 0
+
+    @property
     def shortest_toleration_s(self) -> int:
         """The shortest ``tolerationSeconds`` of the job, or 0 if it has none."""
         return min(
@@ -703,6 +708,8 @@ class Cpus(Struct, frozen=True, gc=False, array_like=True):
     """(NUMA node, the IDs of its hardware threads) for each core, without the reserved CPUs."""
     policy: Literal["none", "best-effort", "restricted", "single-numa-node"] = "none"
     """The topology policy. It also applies to GPUs, even without `cores`."""
+    memory_bytes: Annotated[tuple[Amount, ...], Meta(max_length=NUMA_NODES_MAX)] = ()
+    """By NUMA node, the memory that the policy can bind to allocations with exclusive CPUs. Empty binds none."""
 
     def __post_init__(self) -> None:
         """Raise ValueError if a CPU is listed twice. This also runs on decoding."""
@@ -746,6 +753,14 @@ class GpuShare(Struct, frozen=True, gc=False, array_like=True):
     """Device indexes, starting at 0."""
     thousandths: int
     """The share of each device."""
+
+
+class BoundMemory(Struct, frozen=True, gc=False, array_like=True):
+    """The memory of an attempt that is confined to some NUMA nodes."""
+
+    numa_nodes: tuple[int, ...]
+    """In ascending order."""
+    size_bytes: int
 
 
 class Capacity(Struct, frozen=True, gc=False, array_like=True):

@@ -129,9 +129,9 @@ def fit_counts(
         found = np.minimum(found, gpus.counts(devices, request.gpu_thousandths))
     for slot, pool in cpus.items() if request.exclusive_cpus else ():
         found[slot] = pool.fit_count(request.exclusive_cpus, found.item(slot))
-    if request.gpu_thousandths and devices is not None:
-        for slot, layout in numa.items():
-            found[slot] = Hardware(devices[slot], cpus.get(slot), layout).fit_count(request.hardware, found.item(slot))
+    for slot, layout in numa.items() if request.gpu_thousandths or request.bound_bytes else ():
+        free_gpus = np.zeros(0, dtype=np.int64) if devices is None else devices[slot]
+        found[slot] = Hardware(free_gpus, cpus.get(slot), layout).fit_count(request.hardware, found.item(slot))
     if request.ports:
         found = np.minimum(found, 1)
     return np.maximum(found, 0)

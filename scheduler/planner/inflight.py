@@ -162,6 +162,7 @@ class InFlightTracker:
             need=claim.amounts,
             gpu_thousandths=claim.gpu_thousandths,
             exclusive_cpus=claim.exclusive_cpus,
+            bound_bytes=claim.bound_bytes,
         )
         # An assumption without a job does not count for anti-affinity and spread.
         return replace(entry, job="" if COPY in inherited else entry.job, request=request, inherited=inherited)

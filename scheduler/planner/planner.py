@@ -757,6 +757,7 @@ class SchedulingCycle:
                     claim.ports,
                     gpu_thousandths=claim.gpu_thousandths,
                     exclusive_cpus=claim.exclusive_cpus,
+                    bound_bytes=claim.bound_bytes,
                 )
                 assumptions.append(Assumption("", request, slot))
         return assumptions
@@ -1562,6 +1563,7 @@ class Planner:
             and store.jobs.workloads is view.workloads
             and (store.shards.owned_by(owner, store.nodes.names) if owner else None) is view.local
             and store.profiles.selected is view.profile_names
+            and (view.gpus is None or store.nodes.gpu_pools() == view.gpu_pools)
             and self.state.load_scores is view.load_scores
         )
         nodes, retired = store.nodes, self.tracker.retire(in_flight)

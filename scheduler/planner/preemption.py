@@ -26,12 +26,13 @@ from scheduler.engine import filters, scores
 from scheduler.engine.constraints import has_workload_rules
 from scheduler.engine.inputs import ClusterView, PlacementRequest
 from scheduler.engine.rules import gpus
+from scheduler.engine.rules.cpus import CpuPool
 from scheduler.engine.rules.domain_counts import EARLIER, DomainFilter, combined_mask
 from scheduler.engine.rules.numa import Hardware, Need
 from scheduler.engine.rules.selectors import Int64s, Mask
 from scheduler.engine.score_table import ScoreTable
 from scheduler.engine.scores import FIT_THRESHOLD
-from scheduler.model.types import JOB_LABEL, PRIORITY_MAX, GpuShare, Requirement, matches
+from scheduler.model.types import JOB_LABEL, PRIORITY_MAX, BoundMemory, GpuShare, Requirement, matches
 from scheduler.state.capacity.free import FreeCapacity
 from scheduler.state.capacity.holds import NOMINATED
 from scheduler.state.cluster_state import ClusterState
@@ -200,8 +201,7 @@ class Holders:
     ) -> None:
         self._state = state
         self._protected = protected
-        self._gpus = request.gpu_thousandths
-        self._cpus = request.exclusive_cpus
+        self._need = request.hardware
         self._highest = np.full(count, _BELOW_ALL)
         """By node, the highest priority that holds one of the ports."""
         for port in request.ports:
@@ -209,35 +209,38 @@ class Holders:
             slots, rows = (np.array(list(column), dtype=np.int64) for column in (holders.keys(), holders.values()))
             priorities = np.where(rows == NONE, _ABOVE_ALL, self._priorities(rows.clip(0)))  # NONE is a placeholder
             self._highest[slots] = np.maximum(self._highest[slots], priorities)
-        if self._gpus:
+        if request.gpu_thousandths:
             self._find_users(count)
 
     def free_without(self, level: int) -> Mask:
         """Return the nodes whose ports, GPUs and CPUs suffice once all priorities up to `level` are preempted."""
         free: Mask = self._highest <= level
-        for slot, pool in self._state.store.nodes.cpus.pools.items() if self._cpus else ():
-            if not pool.fits(self._cpus):
-                free[slot] &= pool.released(self._cpus_up_to(slot, level)).fits(self._cpus)
-        if not self._gpus:
-            return free
-        left, preempted = self._left.copy(), self._users[2] <= level
-        node, device, _, thousandths = self._users[:, preempted]
-        np.add.at(left, (node, device), thousandths)
-        free &= gpus.fit_mask(left, self._gpus)
-        nodes = self._state.store.nodes
-        for slot, layout in nodes.numa.items():
+        nodes, need, left = self._state.store.nodes, self._need, None
+        for slot, pool in nodes.cpus.pools.items() if need.exclusive_cpus else ():
+            if not pool.fits(need.exclusive_cpus):
+                free[slot] &= self._pool_without(slot, level).fits(need.exclusive_cpus)
+        if need.gpu_thousandths:
+            left, preempted = self._left.copy(), self._users[2] <= level
+            node, device, _, thousandths = self._users[:, preempted]
+            np.add.at(left, (node, device), thousandths)
+            free &= gpus.fit_mask(left, need.gpu_thousandths)
+        for slot, layout in nodes.numa.items() if need.gpu_thousandths or need.bound_bytes else ():
             if free[slot]:
-                hardware = Hardware(left[slot], nodes.cpus.pools.get(slot), layout)
-                need = Need(self._gpus, self._cpus)
-                if self._cpus and not hardware.is_aligned(need):
-                    hardware = hardware.released(None, self._cpus_up_to(slot, level))
+                devices = np.zeros(0, dtype=np.int64) if left is None else left[slot]
+                hardware = Hardware(devices, nodes.cpus.pools.get(slot), layout)
+                if need.exclusive_cpus and hardware.cpus is not None and not hardware.is_aligned(need):
+                    hardware = Hardware(devices, self._pool_without(slot, level), layout)
                 free[slot] = hardware.is_aligned(need)
         return free
 
-    def _cpus_up_to(self, slot: int, level: int) -> list[int]:
-        store, held = self._state.store, self._state.store.attempts.cpus
-        rows = np.array([row for row in store.nodes.rows[slot] if row in held], dtype=np.int64)
-        return [cpu for row in rows[self._priorities(rows) <= level].tolist() for cpu in held[row]]
+    def _pool_without(self, slot: int, level: int) -> CpuPool:
+        """Return a node's free CPUs and memory once all priorities up to `level` are preempted."""
+        nodes, attempts = self._state.store.nodes, self._state.store.attempts
+        rows = np.array([row for row in nodes.rows[slot] if row in attempts.cpus], dtype=np.int64)
+        pool = nodes.cpus.pools[slot]
+        for row in rows[self._priorities(rows) <= level].tolist():
+            pool = pool.released(attempts.cpus[row], attempts.bound_memory.get(row))
+        return pool
 
     def _find_users(self, count: int) -> None:
         attempts, left = self._state.store.attempts, self._state.store.nodes.gpus.free(count)
@@ -265,6 +268,7 @@ class AttemptUsage(Struct, frozen=True):
     amounts: Sequence[int]
     gpus: GpuShare | None
     cpus: tuple[int, ...] = ()
+    memory: BoundMemory | None = None
 
 
 class HardwareTrial(Struct):
@@ -368,7 +372,7 @@ class CapacityTrial:
 
     def _release_hardware(self, taken: AttemptUsage, sign: int) -> None:
         if self._hardware is not None:
-            self._hardware.free = self._hardware.free.released(taken.gpus, taken.cpus, sign)
+            self._hardware.free = self._hardware.free.released(taken.gpus, taken.cpus, taken.memory, sign)
 
 
 class Preemption(Struct, frozen=True):
@@ -524,7 +528,9 @@ class _VictimSearch:
         amounts = store.nodes.vector(attempts.need(row))
         if self._ports:
             amounts += tuple([int(port in attempts.ports.get(row, ())) for port in self._ports])
-        return AttemptUsage(amounts, attempts.gpus.get(row), attempts.cpus.get(row, ()) if self._view.cpus else ())
+        if not self._view.cpus:
+            return AttemptUsage(amounts, attempts.gpus.get(row))
+        return AttemptUsage(amounts, attempts.gpus.get(row), attempts.cpus.get(row, ()), attempts.bound_memory.get(row))
 
     def best_of(self, candidates: Sequence[Candidate | None]) -> Candidate | None:
         """Return the least harmful candidate that affinity and spread allow."""

@@ -56,6 +56,7 @@ class ReservedRequests:
                     need=claim.amounts,
                     gpu_thousandths=claim.gpu_thousandths,
                     exclusive_cpus=claim.exclusive_cpus,
+                    bound_bytes=claim.bound_bytes,
                 )
                 assumptions.append(Assumption(reservation.job.id, request, slot))
         return assumptions

@@ -167,7 +167,11 @@ class SystemClaims:
             if claim is not None:
                 exclusive_cpus = claim.exclusive_cpus if slot in store.nodes.cpus.pools else 0
                 claims.amounts[:, slot] = claim.amounts
-                claims.hardware[:, slot] = claim.gpu_thousandths, exclusive_cpus
+                claims.hardware[:, slot] = (
+                    claim.gpu_thousandths,
+                    exclusive_cpus,
+                    claim.bound_bytes * bool(exclusive_cpus),
+                )
             has_changed |= claims.on(slot) != before
         self._evaluated_at[slot] = self._round
         return has_changed

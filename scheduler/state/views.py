@@ -41,6 +41,7 @@ from scheduler.model.responses.nodes import (
     NodeIsolation,
     NodeResponse,
     NodeSummary,
+    NumaMemory,
     PendingStop,
     TiedAllocation,
 )
@@ -260,7 +261,7 @@ def describe_attempts(attempts: AttemptTable, nodes: NodeTable, job: tuple[str, 
     )
     described = []
     for row, code, ordinal, slot, epoch, attempt, pid in values:
-        address, gpu_share = attempts.address[row], attempts.gpus.get(row)
+        address, gpu_share, cpus = attempts.address[row], attempts.gpus.get(row), attempts.cpus.get(row, ())
         containers, ports = attempts.containers.get(row, ()), attempts.mappings.get(row, ())
         is_between_runs = len(containers) == 1 and containers[0].state == "waiting"
         described.append(
@@ -281,7 +282,8 @@ def describe_attempts(attempts: AttemptTable, nodes: NodeTable, job: tuple[str, 
                 probe_failure=attempts.probe_failures.get(row, ""),
                 driver=attempts.drivers.get(row, ""),
                 gpus=() if gpu_share is None else gpu_share.devices,
-                cpus=attempts.cpus.get(row, ()),
+                cpus=cpus,
+                mems=attempts.mems(row) if cpus else (),
                 containers=containers,
                 version=attempts.version[row],
                 on_all_addresses=bool(ports) and not nodes.entries[slot].bridge,
@@ -340,6 +342,7 @@ def cluster_view(store: StateStore, absent: Sequence[str], owner: str = "") -> C
         gpus=nodes.gpus.free(count),
         cpus=nodes.cpus.pools,
         numa=nodes.numa,
+        gpu_pools=nodes.gpu_pools(),
         labels=nodes.label_index.labels,
         taints=nodes.label_index.taints,
         images=nodes.label_index.images,
@@ -743,7 +746,11 @@ def exclusive_cpus(store: StateStore, slot: int) -> ExclusiveCpus | None:
     pool = store.nodes.cpus.pools.get(slot)
     if pool is None:
         return None
-    return ExclusiveCpus(topology_policy=pool.policy, total=list(pool.sizes), free=list(pool.free))
+    memory = [
+        NumaMemory(numa_nodes=list(numa_nodes), free_bytes=pool.memory.free(numa_nodes))
+        for numa_nodes in pool.memory.sets()
+    ]
+    return ExclusiveCpus(topology_policy=pool.policy, total=list(pool.sizes), free=list(pool.free), memory=memory)
 
 
 def node_head(store: StateStore, slot: int, now_ms: int) -> NodeResponse:
@@ -816,7 +823,7 @@ def instruction_for(store: StateStore, row: int) -> Assignment | StopOrder:
     if workload.task.runtime_class_name == AUTO:
         task = msgspec.structs.replace(workload.task, runtime_class_name=attempts.drivers.get(row) or PROCESS)
         workload = msgspec.structs.replace(workload, task=task)
-    devices = () if gpus is None else gpus.devices
+    devices, cpus = () if gpus is None else gpus.devices, attempts.cpus.get(row, ())
     return Assignment(
         name,
         epoch,
@@ -827,7 +834,8 @@ def instruction_for(store: StateStore, row: int) -> Assignment | StopOrder:
         ports=attempts.mappings[row] if workload.ports else (),
         labels=spec.rules.labels,
         migration=store.migrations.of(name, epoch) if store.migrations.active else None,
-        cpus=attempts.cpus.get(row, ()),
+        cpus=cpus,
+        mems=attempts.mems(row) if cpus else (),
         priority=spec.priority,
         min_ready_ms=min_ready_ms(spec),
         volumes=store.volumes.assigned(claims_of(workload, attempts.ordinal[row])) if workload.task.volumes else (),
@@ -891,4 +899,6 @@ def request_for(job: JobRecord, resources: Sequence[str], ordinal: int = 0) -> P
         spec.profile,
         image=full_name(spec.workload.task.image),
         exclusive_cpus=job.exclusive_cpus,
+        bound_bytes=job.bound_bytes,
+        is_batch=spec.workload.kind == "batch",
     )

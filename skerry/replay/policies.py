@@ -205,6 +205,7 @@ class Policy(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A ``[[policies]]`` table: a scoring profile and options.
 
     Attributes:
+        profile: The cluster's profile. Without one, jobs get the defaults of a real cluster.
         power_off_idle: An empty node is off until work is placed on it. Booting takes no time.
         rebalance: The rebalancing policy of the cluster's pool. Moves take no time.
         learned: A trained model. `read_description` replaces the name of its file by its contents.
@@ -216,7 +217,7 @@ class Policy(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """
 
     name: Name
-    profile: Name = "spread"
+    profile: Name | None = None
     power_off_idle: bool = False
     rebalance: RebalancePolicy | None = None
     learned: PolicyModel | str | None = None

@@ -94,7 +94,8 @@ class Replay:
         self._check_length(self._end_ms or max((a.submit_ms + (a.run_ms or 0) for a in self._arrivals), default=0))
 
         self.cluster = VirtualCluster(description.start_ms, profiles, self._attempt_changed)
-        self.cluster.set_profile(policy.profile)
+        if policy.profile is not None:
+            self.cluster.set_profile(policy.profile)
         factors = description.overcommit
         self.cluster.apply(
             commands.SetPool(DEFAULT_POOL, factors.cpu_percent, factors.memory_percent, description.start_ms)

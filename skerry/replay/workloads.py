@@ -160,6 +160,7 @@ def read_openb_jobs(file: Path) -> Iterator[tuple[Job, Row]]:
         models = sorted({model.strip() for model in row.get("gpu_spec").split("|")} - {""}) if gpus else []
         job = Job(
             number=number,
+            kind="batch",
             cpu_millicores=row.whole("cpu_milli"),
             memory_bytes=row.whole("memory_mib") << 20,
             gpu_thousandths=gpus * share,
@@ -180,7 +181,7 @@ def _openb_tasks(file: Path, description: Description) -> Iterator[Arrival]:
         created_s = row.whole("creation_time", 0, _SECONDS_MAX)
         started_s = row.whole("scheduled_time", created_s, _SECONDS_MAX) if row.get("scheduled_time") else created_s
         run_s = row.whole("deletion_time", started_s, _SECONDS_MAX) - started_s
-        yield Arrival(replace(job, kind="batch"), round(1000 * created_s * options.time_scale), 1000 * run_s)
+        yield Arrival(job, round(1000 * created_s * options.time_scale), 1000 * run_s)
 
 
 def _fill(file: Path, description: Description, percent: int) -> list[Arrival]:

@@ -61,6 +61,8 @@ class Limits:
     """Device nodes that it may not open. Ignored without the ``devices`` controller."""
     shared: Limits | None = None
     """For a pod: the limits of all its containers together."""
+    mems: tuple[int, ...] = ()
+    """The NUMA nodes to which the memory of a workload with `cpus` is bound. Empty allows all."""
     pod: str = ""
     """For a container: the name of its pod's cgroup, whose `shared` limits also apply."""
 

@@ -154,6 +154,14 @@ class KernelBackend(CgroupBackend):
         """Return the CPUs of the tree."""
 
     @abstractmethod
+    def _all_mems(self) -> frozenset[int]:
+        """Return the NUMA nodes whose memory the tree may use."""
+
+    @abstractmethod
+    def _set_mems(self, name: str, mems: str) -> None:
+        """Confine a new cgroup's memory to a list of NUMA nodes. Raises OSError."""
+
+    @abstractmethod
     def _set_cpus(self, name: str, cpus: str) -> None:
         """Confine a cgroup's processes to a CPU list. Raises OSError."""
 
@@ -185,8 +193,8 @@ class KernelBackend(CgroupBackend):
         stored = {name: base.get_attribute(self.path(name), CPUS_ATTRIBUTES) for name in self.names()}
         return {name: parse_cpu_list((cpus or b"").decode()) for name, cpus in stored.items()}
 
-    def _assign_cpus(self, name: str, cpus: tuple[int, ...]) -> None:
-        """Give a new cgroup its exclusive CPUs, or the shared ones if there are none. Raises OSError."""
+    def _assign_cpus(self, name: str, cpus: tuple[int, ...], mems: tuple[int, ...]) -> None:
+        """Give a new cgroup its exclusive CPUs and their memory, or the shared CPUs. Raises OSError."""
         if not cpus:
             self._update_cpusets(name)
             return
@@ -195,6 +203,11 @@ class KernelBackend(CgroupBackend):
         self._has_cpusets = True
         if missing := set(cpus) - self._all_cpus():
             raise OSError(errno.EINVAL, f"CPU {format_cpu_list(missing)} is offline or outside the node's cpuset")
+        if mems:
+            if missing := set(mems) - self._all_mems():  # v2 would silently use other memory
+                reason = f"the memory of NUMA node {format_cpu_list(missing)} is offline or outside the node's cpuset"
+                raise OSError(errno.EINVAL, reason)
+            self._set_mems(name, format_cpu_list(mems))
         for other, held in self._exclusive().items():
             if not held.isdisjoint(cpus):  # the cluster no longer counts it: it has exited or is about to be stopped
                 base.set_attribute(self.path(other), CPUS_ATTRIBUTES, b"")

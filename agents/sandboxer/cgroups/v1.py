@@ -89,7 +89,7 @@ class V1(kernel.KernelBackend):
             write_kernel_file(f"{self._dir('pids', name)}/pids.max", str(min(limits.pids, base.PIDS_MAX)))
 
     def _set_optional_limits(self, name: str, limits: Limits) -> None:
-        self._assign_cpus(name, limits.cpus)
+        self._assign_cpus(name, limits.cpus, limits.mems)
         if limits.io:
             self._require("io", "I/O limits")
             group = self._make_optional("io", name)
@@ -120,9 +120,18 @@ class V1(kernel.KernelBackend):
     def _all_cpus(self) -> frozenset[int]:
         return kernel.parse_cpu_list(base.read(f"{self._optional['cpuset']}/cpuset.effective_cpus"))
 
+    def _all_mems(self) -> frozenset[int]:
+        return kernel.parse_cpu_list(base.read(f"{self._optional['cpuset']}/cpuset.effective_mems"))
+
+    def _set_mems(self, name: str, mems: str) -> None:
+        group = self._make_optional("cpuset", name)
+        write_kernel_file(f"{group}/cpuset.memory_migrate", "1")  # as on v2, a joining process brings its pages
+        write_kernel_file(f"{group}/cpuset.mems", mems)
+
     def _set_cpus(self, name: str, cpus: str) -> None:
         group = self._make_optional("cpuset", name)
-        write_kernel_file(f"{group}/cpuset.mems", base.read(f"{group}/../cpuset.mems"))
+        if not base.read(f"{group}/cpuset.mems").strip():  # bound memory must outlast changes of the CPUs
+            write_kernel_file(f"{group}/cpuset.mems", base.read(f"{group}/../cpuset.mems"))
         write_kernel_file(f"{group}/cpuset.cpus", cpus)
         self.confine(name)
 

@@ -67,6 +67,12 @@ class V2(kernel.KernelBackend):
     def _all_cpus(self) -> frozenset[int]:
         return kernel.parse_cpu_list(base.read(f"{self._tree}/cpuset.cpus.effective"))
 
+    def _all_mems(self) -> frozenset[int]:
+        return kernel.parse_cpu_list(base.read(f"{self._tree}/cpuset.mems.effective"))
+
+    def _set_mems(self, name: str, mems: str) -> None:
+        write_kernel_file(f"{self.path(name)}/cpuset.mems", mems)
+
     def _set_cpus(self, name: str, cpus: str) -> None:
         write_kernel_file(f"{self.path(name)}/cpuset.cpus", cpus)
 
@@ -95,7 +101,7 @@ class V2(kernel.KernelBackend):
         base.set_identity(group, identity)
         _set_limits(group, limits)
         write_kernel_file(f"{group}/memory.oom.group", "1")
-        self._assign_cpus(name, limits.cpus)
+        self._assign_cpus(name, limits.cpus, limits.mems)
         if limits.io:
             self._require("io", "I/O limits")
             self._enable_optional("io")

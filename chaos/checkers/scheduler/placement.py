@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from itertools import groupby, islice
 from operator import eq
 from typing import Any
@@ -128,6 +128,7 @@ class _Node:
     def __init__(self) -> None:
         self.registered: Event | None = None
         self.address = ""
+        self.numa_memory: Sequence[int] = ()
         self.allocated: dict[str, Event] = {}
         self.totals: Counter[str] = Counter()
         self.ports: dict[int | str, Event] = {}
@@ -165,7 +166,7 @@ def _attempt(event: Event) -> str:
 
 
 def capacity(trace: Trace) -> Finding:
-    """Check that no node or GPU is over-allocated at any index, and that no port or CPU is allocated twice.
+    """Check that no node, NUMA node or GPU is ever over-allocated, and that no port or CPU is allocated twice.
 
     The total may reach the node's capacity times its pool's overcommit factor. A single request may not exceed the
     physical capacity.
@@ -181,6 +182,7 @@ def capacity(trace: Trace) -> Finding:
             node = nodes.setdefault(event.text("node"), _Node())
             if event.k == "node":
                 node.registered, node.address = event, event.text("address") or node.address
+                node.numa_memory = event.sequence("numa_memory") or node.numa_memory  # a change of labels omits it
             elif event.get("do") == "release":
                 node.release(event)
             elif event.get("do") == "bind":
@@ -190,6 +192,7 @@ def capacity(trace: Trace) -> Finding:
                 _check_fit(verdict, incarnation[0], node, event, allocatable)
                 _check_gpus(verdict, node, event)
                 _check_cpus(verdict, node, event)
+                _check_bound_memory(verdict, node, event)
     return verdict.finding("nothing was placed")
 
 
@@ -232,6 +235,21 @@ def _check_cpus(verdict: Verdict, node: _Node, event: Event) -> None:
         holders = [other for other in node.allocated.values() if cpu in other.sequence("cpus")]
         if len(holders) > 1:
             verdict.violated(f"CPU {cpu} of {event.text('node')} is exclusive to two attempts", *holders[-REFS_MAX:])
+
+
+def _check_bound_memory(verdict: Verdict, node: _Node, event: Event) -> None:
+    """Check that the sets of NUMA nodes to which memory is bound do not overlap, and that each has enough."""
+    mems = set(event.sequence("mems"))
+    if not mems:
+        return
+    where = f"NUMA node {'+'.join(map(str, sorted(mems)))} of {event.text('node')}"
+    sharing = [other for other in node.allocated.values() if not mems.isdisjoint(other.sequence("mems"))]
+    bound_bytes = sum(other.mapping("requests").get("memory_bytes", 0) for other in sharing)
+    size_bytes = sum(size for numa, size in enumerate(node.numa_memory) if numa in mems)
+    if any(set(other.sequence("mems")) != mems for other in sharing):
+        verdict.violated(f"memory is bound to {where}, and to a set that overlaps it", *sharing[-REFS_MAX:])
+    elif bound_bytes > size_bytes:
+        verdict.violated(f"{bound_bytes} bytes are bound to {where}, which has {size_bytes}", *sharing[-REFS_MAX:])
 
 
 def _devices(event: Event) -> dict[int, int]:

@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 
 from chaos.simulation.mutations.registry import mutation
 from cluster.sharding import Ring, position
+from scheduler.engine.rules.memory import MemoryPool
 from scheduler.engine.rules.resources import port_key
 from scheduler.fsm import FSM
 from scheduler.model.applications import Member
@@ -20,7 +21,7 @@ from scheduler.model.commands import AllocationStatus, Command, Placement, Relea
 from scheduler.model.networking.catalog import DYNAMIC_PORTS
 from scheduler.model.networking.network import ClusterNetwork
 from scheduler.model.rollout import Fleet, Step, _surge, next_step
-from scheduler.model.types import UpdatePolicy
+from scheduler.model.types import BoundMemory, UpdatePolicy
 from scheduler.model.volumes import AssignedVolume, VolumeState
 from scheduler.replication.versions import VersionGate
 from scheduler.state.apply.nodes.attributes import _eviction_deadlines
@@ -195,6 +196,17 @@ def hardware_without_layout(self: NodeTable, slot: int, registration: Registrati
     """Apply a node's topology policy to its CPUs alone."""
     self.gpus.put(slot, registration.gpus.count)
     self.cpus.put(slot, registration.cpus)
+
+
+@mutation(
+    "numa-memory-uncounted",
+    replaces="scheduler.engine.rules.memory:MemoryPool.released",
+    checker="capacity",
+    lesson="a node can have free memory while the NUMA node of its free CPUs has none",
+)
+def memory_never_taken(self: MemoryPool, memory: BoundMemory, sign: int = 1) -> MemoryPool:
+    """Bind memory to NUMA nodes without counting it there."""
+    return self
 
 
 @mutation(

@@ -10,7 +10,7 @@ from msgspec import Meta, Struct
 from cluster.errors import BadRequest
 from cluster.http.server import Call
 from scheduler.api.common import Services
-from scheduler.engine.profiles import SPREAD
+from scheduler.engine.profiles import FRAGMENTATION, SPREAD, profile_name
 from scheduler.errors import JobFileError
 from scheduler.model.commands import SetProfile
 from scheduler.model.responses.profiles import ProfileWriteResponse, SchedulerResponse
@@ -37,12 +37,20 @@ class ProfileHandlers:
         await self._services.read_barrier(call.query)
         state = self._services.state
         chosen = dict(sorted(state.store.profiles.selected.items()))
+        gpu_batch_profile = profile_name(chosen, "", "", FRAGMENTATION)
         profile = chosen.pop("", SPREAD.name)
         known = sorted(state.profiles)
         of_features: dict[str, Any] = {}
         for feature in state.store.features:
             of_features |= feature.describe_scheduler()
-        return SchedulerResponse(index=state.index, profile=profile, namespaces=chosen, profiles=known, **of_features)
+        return SchedulerResponse(
+            index=state.index,
+            profile=profile,
+            gpu_batch_profile=gpu_batch_profile,
+            namespaces=chosen,
+            profiles=known,
+            **of_features,
+        )
 
     async def choose(self, call: Call) -> ProfileWriteResponse:
         """Set or clear a profile. Running allocations are not moved."""

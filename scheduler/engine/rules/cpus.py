@@ -12,7 +12,8 @@ from itertools import accumulate
 
 from msgspec import Struct
 
-from scheduler.model.types import Cpus
+from scheduler.engine.rules.memory import MemoryPool
+from scheduler.model.types import BoundMemory, Cpus
 
 Counts = tuple[int, ...]
 """A number of CPUs for each NUMA node."""
@@ -26,6 +27,8 @@ class CpuPool(Struct, frozen=True, gc=False):
     free: Counts
     numa_of: Mapping[int, int]
     """CPU ID -> NUMA node."""
+    memory: MemoryPool
+    """The memory that goes with the CPUs. Whether a request fits it is decided in `numa`."""
 
     @classmethod
     def of(cls, cpus: Cpus) -> CpuPool:
@@ -34,19 +37,28 @@ class CpuPool(Struct, frozen=True, gc=False):
         sizes = [0] * (max(numa_of.values()) + 1)
         for numa in numa_of.values():
             sizes[numa] += 1
-        return cls(cpus.policy, tuple(sizes), tuple(sizes), numa_of)
+        memory = MemoryPool(() if cpus.policy == "none" else cpus.memory_bytes)
+        return cls(cpus.policy, tuple(sizes), tuple(sizes), numa_of, memory)
+
+    def emptied(self) -> CpuPool:
+        """Return the pool as if nothing were allocated."""
+        return CpuPool(self.policy, self.sizes, self.sizes, self.numa_of, MemoryPool(self.memory.sizes))
 
     def with_free(self, free: Iterable[int]) -> CpuPool:
         """Return the same pool with other free counts."""
-        return CpuPool(self.policy, self.sizes, tuple(free), self.numa_of)
+        return CpuPool(self.policy, self.sizes, tuple(free), self.numa_of, self.memory)
 
-    def released(self, held: Iterable[int], sign: int = 1) -> CpuPool:
-        """Return the pool with these CPU IDs freed, or taken if `sign` is -1. IDs outside the pool are ignored."""
+    def released(self, held: Iterable[int], memory: BoundMemory | None, sign: int = 1) -> CpuPool:
+        """Return the pool with these CPU IDs and this memory freed, or taken if `sign` is -1.
+
+        IDs outside the pool are ignored.
+        """
         free = list(self.free)
         for cpu in held:
             if cpu in self.numa_of:
                 free[self.numa_of[cpu]] += sign
-        return self.with_free(free)
+        left = self.memory if memory is None else self.memory.released(memory, sign)
+        return CpuPool(self.policy, self.sizes, tuple(free), self.numa_of, left)
 
     def span_max(self, count: int) -> int:
         """Return how many NUMA nodes the policy lets a request span."""
@@ -123,25 +135,29 @@ def pick_threads(cores: Sequence[Sequence[int]], held: Collection[int], count: i
 
 
 class CpuCapacity:
-    """The exclusive CPUs of all nodes, by slot."""
+    """The exclusive CPUs and the bound memory of all nodes, by slot."""
 
     def __init__(self) -> None:
         self.pools: dict[int, CpuPool] = {}
         """Only the nodes with the static CPU policy."""
         self._cpus: dict[int, Cpus] = {}
         self._held: dict[int, dict[int, None]] = {}
+        self._bound: dict[int, MemoryPool] = {}
 
     def put(self, slot: int, cpus: Cpus) -> None:
-        """Set a node's CPUs. Allocated CPUs stay allocated, even if the node no longer offers them."""
+        """Set a node's CPUs. Allocated CPUs and memory stay allocated, even if the node no longer offers them."""
         if cpus.cores:
             self._cpus[slot] = cpus
-            self.pools[slot] = CpuPool.of(cpus).released(self._held.get(slot, ()), -1)
+            pool = CpuPool.of(cpus).released(self._held.get(slot, ()), None, -1)
+            for numa_nodes, size_bytes in self._bound.get(slot, MemoryPool()).bound:
+                pool = pool.released((), BoundMemory(numa_nodes, size_bytes), -1)
+            self.pools[slot] = pool
         elif slot in self.pools:
             del self.pools[slot], self._cpus[slot]
 
     def total(self) -> dict[int, CpuPool]:
         """Return `pools` as if nothing were allocated."""
-        return {slot: pool.with_free(pool.sizes) for slot, pool in self.pools.items()}
+        return {slot: pool.emptied() for slot, pool in self.pools.items()}
 
     def allocate(self, slot: int, counts: Counts) -> tuple[int, ...]:
         """Allocate CPUs as `CpuPool.split` has distributed them. Every replica picks the same IDs."""
@@ -160,11 +176,17 @@ class CpuCapacity:
         """Mark an existing assignment as allocated."""
         self._held.setdefault(slot, {}).update(dict.fromkeys(cpus))
         if slot in self.pools:
-            self.pools[slot] = self.pools[slot].released(cpus, -1)
+            self.pools[slot] = self.pools[slot].released(cpus, None, -1)
 
     def release(self, slot: int, cpus: Sequence[int]) -> None:
         """Free an assignment."""
         for cpu in cpus:
             del self._held[slot][cpu]
         if slot in self.pools:
-            self.pools[slot] = self.pools[slot].released(cpus)
+            self.pools[slot] = self.pools[slot].released(cpus, None)
+
+    def bind(self, slot: int, memory: BoundMemory, sign: int = 1) -> None:
+        """Count memory as bound, or free it if `sign` is -1."""
+        self._bound[slot] = self._bound.get(slot, MemoryPool()).released(memory, -sign)
+        if slot in self.pools:
+            self.pools[slot] = self.pools[slot].released((), memory, -sign)

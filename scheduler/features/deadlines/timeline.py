@@ -252,11 +252,11 @@ class Timeline:
         fits = view.ready & filters.large_enough(view, request.need) & (not request.needs_unknown_resource(view))
         for mask in filters.static_masks(view, request):
             fits &= mask
+        gpus = self._store.nodes.gpus.total(len(view)) if job.spec.gpu_thousandths else view.gpus
         if job.spec.gpu_thousandths:
-            gpus = self._store.nodes.gpus.total(len(view))
             fits &= False if gpus is None else gpus.sum(axis=1) >= job.spec.gpu_thousandths
-            if view.numa:
-                fits &= filters.numa_aligned(replace(view, gpus=gpus, cpus=self._store.nodes.cpus.total()), request)
+        if view.numa and (job.spec.gpu_thousandths or job.bound_bytes):
+            fits &= filters.numa_aligned(replace(view, gpus=gpus, cpus=self._store.nodes.cpus.total()), request)
         if self._is_read.sum() >= NODES_MAX and (fits & self._is_read).any():
             fits &= self._is_read
         slots = np.flatnonzero(fits)

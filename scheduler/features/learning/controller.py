@@ -14,7 +14,6 @@ from math import inf
 from msgspec.structs import replace
 
 from scheduler.controllers.leader import RETRY_S, Controller
-from scheduler.engine.profiles import profile_name
 from scheduler.features.feature import ReplicaParts
 from scheduler.features.learning.policy import STRATEGY_OF, Observer, choose
 from scheduler.features.learning.table import PolicyTable
@@ -104,7 +103,7 @@ class PolicyController(Controller):
         if action is None:
             return "nothing changes", False
         if action not in STRATEGY_OF:  # `RecordDecision` selects the profile
-            if action == profile_name(store.profiles.selected, "", ""):
+            if action == store.profiles.selected.get(""):
                 return "it is the profile already", False
             return f"{'selected' if is_active else 'would select'} the profile {action}", is_active
         strategy, now_ms = STRATEGY_OF[action], self._wall_ms()

@@ -336,9 +336,9 @@ class _Pool:
             found &= self.has_room(job)
             if job.spec.gpu_thousandths:
                 found &= self.devices is not None and gpus.fit_mask(self.devices, job.spec.gpu_thousandths)
-                if view.numa:
-                    self.work += len(view.numa)
-                    found &= filters.numa_aligned(replace(view, gpus=self.devices), request_for(job, view.resources))
+            if view.numa and (job.spec.gpu_thousandths or job.bound_bytes):
+                self.work += len(view.numa)
+                found &= filters.numa_aligned(replace(view, gpus=self.devices), request_for(job, view.resources))
             if job.exclusive_cpus and view.cpus:
                 found &= filters.cpus_free(view, job.exclusive_cpus)
                 if running.slot in view.cpus:  # elsewhere it would lose its exclusive CPUs

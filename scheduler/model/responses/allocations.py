@@ -38,6 +38,8 @@ class Attempt(Struct, frozen=True, gc=False, omit_defaults=True):
     """The indexes of the assigned devices."""
     cpus: tuple[int, ...] = ()
     """The exclusive CPUs."""
+    mems: tuple[int, ...] = ()
+    """The NUMA nodes to which its memory is bound."""
     containers: tuple[ContainerStatus, ...] = ()
     """The attempt's containers and sidecars, if it has several, once all of them have been started."""
     version: int = 0

@@ -47,12 +47,21 @@ class GpuAvailability(Struct, frozen=True, kw_only=True):
     free_thousandths: list[int]
 
 
+class NumaMemory(Struct, frozen=True, kw_only=True):
+    """The memory that can still be bound to one NUMA node, or to several that allocations use together."""
+
+    numa_nodes: list[int]
+    free_bytes: int
+
+
 class ExclusiveCpus(Struct, frozen=True, kw_only=True):
     """A node's CPUs for exclusive use, counted by NUMA node."""
 
     topology_policy: str
     total: list[int]
     free: list[int]
+    memory: list[NumaMemory]
+    """Empty if the node binds no memory."""
 
 
 class NodeConsumption(Struct, frozen=True, kw_only=True):

@@ -25,12 +25,14 @@ class SchedulerResponse(Response, frozen=True, kw_only=True):
 
     Attributes:
         profile: The cluster's profile.
+        gpu_batch_profile: The one for batch jobs that compete for GPUs. It differs only while none is selected.
         namespaces: The profiles of the namespaces that have their own.
         profiles: The profiles that can be selected.
     """
 
     index: int
     profile: str
+    gpu_batch_profile: str
     namespaces: dict[str, str]
     profiles: list[str]
     learned: LearnedPolicySummary | None

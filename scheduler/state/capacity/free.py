@@ -32,6 +32,8 @@ class Claim(Struct, frozen=True, gc=False):
     gpu_thousandths: int = 0
     exclusive_cpus: int = 0
     ports: tuple[int, ...] = ()
+    bound_bytes: int = 0
+    """The memory that goes with the exclusive CPUs."""
 
 
 class FreeCapacity:
@@ -42,7 +44,7 @@ class FreeCapacity:
 
     Attributes:
         used: The amounts that are allocated or claimed.
-        cpus: The free exclusive CPUs, or None if the node assigns none.
+        cpus: The free exclusive CPUs and their memory, or None if the node assigns none.
         claimed_ports: Port key → id of the job that claims the port.
     """
 
@@ -60,7 +62,7 @@ class FreeCapacity:
         for row in leaving:
             self.used = list(map(sub, self.used, nodes.vector(attempts.need(row))))
             if self.cpus is not None:
-                self.cpus = self.cpus.released(attempts.cpus.get(row, ()))
+                self.cpus = self.cpus.released(attempts.cpus.get(row, ()), attempts.bound_memory.get(row))
 
     @property
     def devices(self) -> Int64s:
@@ -81,11 +83,9 @@ class FreeCapacity:
         """Subtract claims, in order. A claim of GPUs or exclusive CPUs that does not fit yet leaves none of them."""
         for claim in claims:
             self.used = list(map(add, self.used, claim.amounts))
-            if claim.gpu_thousandths:
-                left = self.hardware.after(Need(claim.gpu_thousandths, claim.exclusive_cpus))
+            if claim.gpu_thousandths or (claim.exclusive_cpus and self.cpus is not None):
+                left = self.hardware.after(Need(claim.gpu_thousandths, claim.exclusive_cpus, claim.bound_bytes))
                 self._devices, self.cpus = left.devices, left.cpus
-            elif claim.exclusive_cpus and self.cpus is not None:
-                self.cpus = self.cpus.after(claim.exclusive_cpus)
             for port in claim.ports:
                 self.claimed_ports.setdefault(port, claim.holder)
 
@@ -113,8 +113,8 @@ class FreeCapacity:
 
     def check_hardware(self, job: JobRecord, count: int) -> tuple[str, str] | None:
         """Like `check`, for the node's CPU and topology policies only."""
-        need = Need(job.spec.gpu_thousandths, job.exclusive_cpus)
-        if need.gpu_thousandths and self._slot in self._nodes.numa:
+        need = job.hardware
+        if self._slot in self._nodes.numa and self.hardware.must_align(need):
             if self.hardware.fit_count(need, count) < count:
                 return "no-numa-alignment", "needs {}, {}".format(*self.hardware.need_and_have(need))
         elif self.cpus is not None and self.cpus.fit_count(job.exclusive_cpus, count) < count:
@@ -130,7 +130,7 @@ class FreeCapacity:
         for total, used, wanted in zip(allocatable, self.used, self._nodes.vector(job.need), strict=True):
             if wanted:
                 count = min(count, max(0, total - used) // wanted)
-        return self.hardware.fit_count(Need(job.spec.gpu_thousandths, job.exclusive_cpus), count)
+        return self.hardware.fit_count(job.hardware, count)
 
     def _is_bound(self, port: int) -> bool:
         row = self._nodes.port_holders.get(port, {}).get(self._slot)

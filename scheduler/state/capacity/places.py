@@ -5,6 +5,7 @@ A *place* counts everything under one kind of key, so that places can be added, 
     cpu, memory, ...   the amount of a resource
     gpu:0              thousandths of one device
     cpu:3              1 for an exclusive CPU
+    mems:0,1           the bytes of memory that are bound to these NUMA nodes
     port:8080          1 for a static host port, by its `port_key`
     volume:shop/data   1 for the only writer of a local volume
     dynamic-ports:     how many dynamic host ports
@@ -32,7 +33,7 @@ from scheduler.engine.rules.resources import port_number
 from scheduler.engine.rules.selectors import Int64s, Mask
 from scheduler.model.networking.catalog import DYNAMIC_PORTS
 from scheduler.model.resources import amounts_by_name
-from scheduler.model.types import Capacity, GpuShare, ResolvedJob
+from scheduler.model.types import BoundMemory, Capacity, GpuShare, ResolvedJob
 from scheduler.state.tables.allocations import NONE, AttemptTable
 from scheduler.state.tables.jobs import JobRecord, JobTable
 from scheduler.state.tables.namespaces import NamespaceTable
@@ -47,7 +48,7 @@ SHARED: Final = -2
 ADDRESS: Final = "address:"
 COPY: Final = "copy:"
 DYNAMIC: Final = "dynamic-ports:"
-GPU, CPU, PORT, VOLUME = "gpu:", "cpu:", "port:", "volume:"
+GPU, CPU, MEMS, PORT, VOLUME = "gpu:", "cpu:", "mems:", "port:", "volume:"
 
 
 def plus(place: Place, other: Place) -> Place:
@@ -85,15 +86,21 @@ def requested(job: JobRecord, ordinal: int) -> Place:
     return _place(job.spec, ordinal, job.need, job.ports, job.dynamic_ports)
 
 
-def with_devices(place: Place, gpus: GpuShare | None, cpus: Sequence[int]) -> Place:
-    """Add assigned GPUs and exclusive CPUs to a place."""
+def with_devices(place: Place, gpus: GpuShare | None, cpus: Sequence[int], memory: BoundMemory | None) -> Place:
+    """Add assigned GPUs, exclusive CPUs and bound memory to a place."""
     shares = {f"{GPU}{device}": gpus.thousandths for device in gpus.devices} if gpus else {}
-    return {**place, **shares, **{f"{CPU}{cpu}": 1 for cpu in cpus}}
+    bound = {MEMS + ",".join(map(str, memory.numa_nodes)): memory.size_bytes} if memory else {}
+    return {**place, **shares, **{f"{CPU}{cpu}": 1 for cpu in cpus}, **bound}
+
+
+def _numa_nodes(name: str) -> tuple[int, ...]:
+    """Return the NUMA nodes in the name of a `MEMS` key."""
+    return tuple(map(int, name.split(",")))
 
 
 def useful_part(place: Place, job: JobRecord, ordinal: int, count: int = 1) -> Place:
     """Cut a place down to what `count` allocations can use. Any device may be the right one, so all of them stay."""
-    kinds = (GPU,) * bool(job.spec.gpu_thousandths) + (CPU,) * bool(job.exclusive_cpus)
+    kinds = (GPU,) * bool(job.spec.gpu_thousandths) + (CPU, MEMS) * bool(job.exclusive_cpus)
     devices = {key: amount for key, amount in place.items() if key.startswith(kinds)}
     return {**common(place, times(requested(job, ordinal), count)), **devices}
 
@@ -164,7 +171,7 @@ class Ledger:
         static = [port for port in ports if port_number(port) not in DYNAMIC_PORTS]
         spec = self._jobs.spec_of(job, attempts.version[row])
         place = _place(spec, ordinal, attempts.need(row), static, len(ports) - len(static))
-        place = with_devices(place, attempts.gpus.get(row), attempts.cpus.get(row, ()))
+        place = with_devices(place, attempts.gpus.get(row), attempts.cpus.get(row, ()), attempts.bound_memory.get(row))
         return Charge(job, ordinal, attempts.node[row], place, row, runs=True)
 
     def suffice(self, rows: Int64s, job: JobRecord) -> Mask:
@@ -222,6 +229,8 @@ class Ledger:
             nodes.held_gpus[slot] += amount
         elif kind == CPU:
             (nodes.cpus.mark_allocated if amount > 0 else nodes.cpus.release)(slot, [int(name)])
+        elif kind == MEMS:
+            nodes.cpus.bind(slot, BoundMemory(_numa_nodes(name), amount))
         elif kind == PORT:
             nodes.set_port_holder(slot, int(name), charge.row if amount > 0 else None)
         else:
@@ -243,6 +252,9 @@ class Ledger:
             return min(WHOLE, nodes.gpus.free_of(slot)[int(name)]) if is_present else 0
         if key.startswith(CPU):
             return nodes.cpus.is_free(slot, int(name))
+        if key.startswith(MEMS):
+            pool = nodes.cpus.pools.get(slot)
+            return 0 if pool is None else pool.memory.free(_numa_nodes(name))
         if key.startswith(PORT):
             return slot not in nodes.port_holders.get(int(name), ())
         if key.startswith(VOLUME):

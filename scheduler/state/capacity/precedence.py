@@ -350,7 +350,8 @@ class Precedence:
                 claim = self.claim_beyond_own(holder, hold.ordinal, slot)
                 # Nominations were found to fit in this order. In another order, their CPUs might not fit the NUMA
                 # nodes. A placement that fulfils a nomination therefore chooses its CPUs before the later ones.
-                if is_past_own and slot in self._nodes.numa:  # there, the same is true of GPUs
+                layout = self._nodes.numa.get(slot)
+                if is_past_own and layout is not None and layout.gpus.places:  # there, the same is true of GPUs
                     claim = replace(claim, gpu_thousandths=0)
                 claims.append(replace(claim, exclusive_cpus=0) if is_past_own else claim)
         return claims
@@ -382,7 +383,8 @@ class Precedence:
     def claim_of(self, job: JobRecord) -> Claim:
         """Return the claim for one allocation."""
         try:
-            return Claim(job.id, self._nodes.vector(job.need), job.spec.gpu_thousandths, job.exclusive_cpus, job.ports)
+            amounts = self._nodes.vector(job.need)
+            return Claim(job.id, amounts, job.spec.gpu_thousandths, job.exclusive_cpus, job.ports, job.bound_bytes)
         except Exception as error:
             blame(error, job.id)
             raise
@@ -393,12 +395,15 @@ class Precedence:
         if not own:
             return claim
         needs = zip(self._nodes.capacities.resources, claim.amounts, strict=True)
+        # Memory is bound together with CPUs, so an allocation whose memory grows needs a whole new place.
+        outgrows_memory = 0 < places.total(own, places.MEMS) < claim.bound_bytes
         return Claim(
             job.id,
             tuple([max(0, amount - own.get(name, 0)) for name, amount in needs]),
             claim.gpu_thousandths * (places.total(own, places.GPU) < claim.gpu_thousandths),
-            claim.exclusive_cpus * (places.total(own, places.CPU) < claim.exclusive_cpus),
+            claim.exclusive_cpus * (outgrows_memory or places.total(own, places.CPU) < claim.exclusive_cpus),
             claim.ports,
+            claim.bound_bytes,
         )
 
     def ending_for(self, job: JobRecord, slot: int) -> list[int]:
@@ -463,7 +468,7 @@ class Precedence:
                 if gpu > gpus.WHOLE:
                     gpu += -gpu % gpus.WHOLE  # a request is either whole GPUs or a share of one
                 if gpu or cpus or holder.ports:
-                    claims.append(Claim(holder.id, no_amounts, gpu, cpus, holder.ports))
+                    claims.append(Claim(holder.id, no_amounts, gpu, cpus, holder.ports, holder.bound_bytes))
         return claims
 
     def _peak_demand(

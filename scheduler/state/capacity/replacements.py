@@ -180,7 +180,11 @@ def _changes_only_amounts(store: StateStore, job: JobRecord) -> bool:
 
     def other_needs(record: JobRecord) -> tuple[object, ...]:
         spec = record.spec
-        devices, rules = (spec.gpu_thousandths, record.exclusive_cpus), (spec.rules.pod_affinity, spec.rules.spread)
+        bound_bytes = record.bound_bytes if store.nodes.numa else 0
+        devices, rules = (
+            (spec.gpu_thousandths, record.exclusive_cpus, bound_bytes),
+            (spec.rules.pod_affinity, spec.rules.spread),
+        )
         return devices, rules, record.ports, record.dynamic_ports, claims_of(spec.workload, 0)
 
     rows = job.newest[job.newest != NONE]
@@ -452,10 +456,12 @@ class _Search:
             place = places.requested(job, ordinal)
             if job.spec.gpu_thousandths or job.exclusive_cpus:
                 free = store.precedence.available_to(job, ordinal, slot, self._now_ms)
-                gpus, cpus = store.allocate_hardware(job, slot, free)
-                place = places.with_devices(place, gpus, cpus)
+                gpus, cpus, memory = store.allocate_hardware(job, slot, free)
+                place = places.with_devices(place, gpus, cpus, memory)
                 store.nodes.gpus.release(slot, gpus)  # the ledger allocates them again
                 store.nodes.cpus.release(slot, cpus)
+                if memory is not None:
+                    store.nodes.cpus.bind(slot, memory, -1)
             charge = Charge(job, ordinal, slot, place, runs=True)
             self._ledger.assume(charge)
             return charge

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from scheduler.engine.constraints import depends_on_workloads
 from scheduler.engine.rules.domain_counts import EARLIER, NodeCounts, WorkloadGroup, WorkloadIndex
+from scheduler.engine.rules.numa import Need
 from scheduler.engine.rules.pod_affinity import IncomingWorkload
 from scheduler.engine.rules.resources import Amounts, format_port, port_key
 from scheduler.engine.usage import allocation_usage
@@ -340,6 +341,7 @@ class JobRecord(Struct, eq=False, gc=False):
     delay: Delay = NO_DELAY
     """The feature that sets a delay also replicates it, and sets it again after loading."""
     exclusive_cpus: int = 0
+    bound_bytes: int = 0
     ports: tuple[int, ...] = ()
     """Static host ports, encoded by `port_key`."""
     dynamic_ports: int = 0
@@ -367,6 +369,7 @@ class JobRecord(Struct, eq=False, gc=False):
         self.need = requests_of(spec)
         self.spec_bytes = encoded_bytes(spec)
         self.exclusive_cpus = spec.exclusive_cpus
+        self.bound_bytes = spec.bound_bytes if self.exclusive_cpus else 0  # most jobs are spared the call
         self.usage = allocation_usage(self.need, spec.gpu_thousandths)
         self.ports = tuple(port_key(*port) for port in spec.workload.host_ports())
         self.dynamic_ports = len(spec.workload.ports) - len(self.ports)
@@ -559,6 +562,11 @@ class JobRecord(Struct, eq=False, gc=False):
         return version >= self.current_from and epoch > self.runs.start_index
 
     @property
+    def hardware(self) -> Need:
+        """The GPUs, exclusive CPUs and bound memory that one allocation requests."""
+        return Need(self.spec.gpu_thousandths, self.exclusive_cpus, self.bound_bytes)
+
+    @property
     def feasibility_key(self) -> Hashable:
         """A key that is equal for jobs that fit on the same nodes, apart from pod affinity and spread."""
         spec = self.spec
@@ -595,8 +603,8 @@ class JobRecord(Struct, eq=False, gc=False):
 
 
 _REVISION_FIELDS: Final = (
-    "spec", "revision_start", "source", "replaces", "need", "usage", "exclusive_cpus", "ports", "dynamic_ports",
-    "fence", "resource_fields", "policy", "incoming",
+    "spec", "revision_start", "source", "replaces", "need", "usage", "exclusive_cpus", "bound_bytes", "ports",
+    "dynamic_ports", "fence", "resource_fields", "policy", "incoming",
 )  # fmt: skip
 _SHARED_FIELDS: Final = tuple(name for name in JobRecord.__struct_fields__ if name not in _REVISION_FIELDS)
 """The fields that a revision record takes from the stored record."""

@@ -29,6 +29,7 @@ from scheduler.model.networking.catalog import DYNAMIC_PORTS
 from scheduler.model.networking.network import ClusterNetwork, address_text
 from scheduler.model.resources import EXTENDED_FROM, NO_OVERCOMMIT, Overcommit, amounts_of, vector
 from scheduler.model.types import (
+    ALL_POOLS,
     CPU_POLICY_LABEL,
     DEFAULT_POOL,
     GPU_LABEL,
@@ -413,7 +414,9 @@ class NodeTable:
         self.gpus = GpuCapacity()
         self.cpus = CpuCapacity()
         self.numa: dict[int, Layout] = {}
-        """By slot, the nodes whose topology policy applies to their GPUs."""
+        """By slot, the nodes whose topology policy applies to their GPUs or their memory."""
+        self._with_gpus: dict[int, None] = {}
+        self._gpu_pools: frozenset[str] | None = None
         self.label_index = LabelTaintIndex()
         self._topology: Topology | None = None
         self._topology_of = (0, 0)
@@ -626,6 +629,8 @@ class NodeTable:
 
     def _update_capacity(self, slot: int, registration: Registration) -> None:
         self.track_resources(registration.capacity.extended)
+        set_member(self._with_gpus, slot, registration.gpus.count > 0)
+        self._gpu_pools = None
         physical = self.vector(registration.capacity)
         for column, amount in zip(self.physical, physical, strict=False):
             column[slot] = amount
@@ -643,6 +648,16 @@ class NodeTable:
     def slots_in_pool(self, pool: str) -> Collection[int]:
         """Return the slots of a pool's nodes."""
         return self.label_index.labels.get((POOL_LABEL, pool), ())
+
+    def gpu_pools(self) -> frozenset[str]:
+        """Return the pools in which most nodes have GPUs, with `ALL_POOLS` if most of the cluster's do."""
+        if self._gpu_pools is None:
+            counts = Counter(self.entries[slot].pool for slot in self._with_gpus)
+            pools = [pool for pool, count in counts.items() if 2 * count > len(self.slots_in_pool(pool))]
+            if 2 * len(self._with_gpus) > len(self.slot_of):
+                pools.append(ALL_POOLS)
+            self._gpu_pools = frozenset(pools)
+        return self._gpu_pools
 
     def update_overcommit(self, pool: str) -> None:
         """Recompute the allocatable capacity of a pool's nodes after its factors changed."""

@@ -26,7 +26,7 @@ from scheduler.model.responses.nodes import (
     TiedAllocation,
 )
 from scheduler.model.types import TaintEffect, parse_label, parse_taint
-from scheduler.model.units import format_gpu
+from scheduler.model.units import format_gpu, format_memory
 from skerry.cli.common import (
     POLL_S,
     Target,
@@ -194,6 +194,9 @@ def _print_capacity(response: NodeResponse) -> None:
     if cpus := response.exclusive_cpus:
         free = ", ".join(f"{left} of {total}" for left, total in zip(cpus.free, cpus.total, strict=True))
         echo(f"cpus       static, {cpus.topology_policy}; free per NUMA node: {free}")
+        for memory in cpus.memory:
+            numa_nodes = "+".join(map(str, memory.numa_nodes))
+            echo(f"  NUMA node {numa_nodes}: {format_memory(memory.free_bytes)} of memory can still be bound")
     if gpus := response.gpus:
         free = ", ".join(format_gpu(left) for left in gpus.free_thousandths)
         echo(f"gpus       {len(gpus.free_thousandths)} {gpus.model}, free per GPU: {free}")

@@ -103,12 +103,13 @@ def _select(defined: Sequence[Policy], names: Sequence[str]) -> tuple[list[Polic
     if len(policies) > POLICIES_MAX:
         raise UsageError(f"{len(policies)} policies are too many", hint=f"compare at most {POLICIES_MAX} at a time")
     profiles = BUILT_IN
-    if any(policy.profile not in BUILT_IN for policy in policies):
+    selected = [policy.profile for policy in policies if policy.profile is not None]
+    if any(profile not in BUILT_IN for profile in selected):
         profiles = load_profiles(structlog.wrap_logger(structlog.PrintLogger(sys.stderr)))
-    for policy in policies:
-        if policy.profile not in profiles:
+    for profile in selected:
+        if profile not in profiles:
             hint = f"the policies are {', '.join(by_name) or 'none'}; the profiles are {', '.join(profiles)}"
-            raise UsageError(f"there is no profile {policy.profile}", hint=hint)
+            raise UsageError(f"there is no profile {profile}", hint=hint)
     return policies, profiles
 
 

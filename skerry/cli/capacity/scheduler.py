@@ -41,6 +41,8 @@ def show_scheduler(target: Target) -> int:
         print_json(response)
         return 0
     echo(f"the cluster's profile is {response.profile}; available: {', '.join(response.profiles)}")
+    if response.gpu_batch_profile != response.profile:
+        echo(f"batch jobs that compete for GPUs use {response.gpu_batch_profile} until a profile is set")
     chosen = dict.fromkeys((response.profile, *response.namespaces.values()))
     if missing := [profile for profile in chosen if profile not in response.profiles]:
         echo(f"not installed on the responding replica, which uses spread instead: {', '.join(missing)}")
@@ -70,7 +72,8 @@ def set_profile(target: Target, profile: str, namespace: str | None) -> int:
 def remove_profile(target: Target, namespace: str | None) -> int:
     """Reset the profile to its default.
 
-    A namespace falls back to the cluster's profile, and the cluster to spread.
+    A namespace falls back to the cluster's profile, and the cluster to the defaults: fragmentation for batch jobs that
+    compete for GPUs, and spread for all others.
 
     \b
     Examples:

@@ -53,7 +53,14 @@ def test_a_pinned_job_takes_its_cpu_from_a_throttled_one_and_returns_it(cluster:
     assert (pinned["kernel"]["cpu_millicores"], pinned["kernel"]["equals_spec"]) == (None, True)
     blkio = Path(detect.read_mounts().v1["blkio"], pinned["kernel"]["cgroup"].lstrip("/"))
     assert set((blkio / "blkio.throttle.write_bps_device").read_text().split()[1::2]) == {str(50 << 20)}
-    assert "static, single-numa-node" in cluster.run("node", "show", "a1").stdout
+    (numa,) = pinned["mems"]
+    assert Path(f"/sys/devices/system/node/node{numa}/cpu{min(own)}").exists()
+    cpuset = Path(detect.read_mounts().v1["cpuset"], pinned["kernel"]["cgroup"].lstrip("/"))
+    # With one NUMA node, only the second file shows that the binding has reached the cgroup.
+    assert [(cpuset / f"cpuset.{file}").read_text() for file in ("mems", "memory_migrate")] == [f"{numa}\n", "1\n"]
+    shown = cluster.run("node", "show", "a1").stdout
+    assert "static, single-numa-node" in shown
+    assert re.search(rf"NUMA node {numa}: \d+.i of memory can still be bound", shown)
     until(lambda: re.search(r"used +(?!0\.0 )[\d.]+ s of CPU time", cluster.run("node", "show", "a1").stdout))
 
     until(

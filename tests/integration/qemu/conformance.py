@@ -194,6 +194,22 @@ class Conformance(unittest.TestCase):
         self.client.ask("stop", allocation="e/heir.0", epoch=1, grace_ms=0)
         wait(lambda: affinity(early) == affinity(late) == every, "the CPUs are shared again")
 
+    def test_memory_is_bound_to_its_numa_node_across_a_restart_of_the_sandboxer(self) -> None:
+        # In the virtual machine, the CPU is in the other NUMA node. So only the binding puts the heap in node 0.
+        cpus, script = [max(os.sched_getaffinity(0))], "x=$(cat /proc/cpuinfo); echo up; sleep 9999; true"
+        bound = self.client.start("m/bound.0", "/bin/sh", "-c", script, cpus=cpus, mems=[0])
+        wait(lambda: self.output("m/bound.0"), "it has allocated memory")
+        os.kill(self.client.hello["pid"], signal.SIGKILL)
+        wait(lambda: not alive(self.client.hello["pid"]), "the sandboxer died")
+        self.launch()
+        assert self.limit("m/bound.0", "cpuset", "cpuset.mems", "cpuset.mems") == "0"
+        assert "Mems_allowed_list:\t0\n" in Path(f"/proc/{bound['pid']}/status").read_text()
+        heap = [line for line in Path(f"/proc/{bound['pid']}/numa_maps").read_text().split("\n") if "heap" in line]
+        assert heap
+        assert all("N0=" in line and "N1=" not in line for line in heap), heap
+        absent = self.client.start("m/absent.0", "sleep", "9999", cpus=cpus, mems=[63])
+        assert "the memory of NUMA node 63 is offline" in absent["exit"]["detail"]
+
     def test_io_limits_slow_down_reads_and_writes(self) -> None:
         target, devices = (str(DISK), [str(DISK)]) if KIND == "v2" else ("file", [])
         if KIND == "v2":

@@ -69,6 +69,7 @@ QUICK = (
     "backoff-limit-ignored",
     "start-order-ignored",
     "recreate-overlaps",
+    "numa-memory-uncounted",
 )
 SEEDS_MAX = 60
 """More than any of them needs according to docs/reference/mutations.md."""

@@ -52,6 +52,12 @@ def test_files_and_policies_that_do_not_exist_are_named(
     assert "fragmentation" in said
 
 
+def test_default_policy_packs_as_fragmentation_does(files: tuple[Path, Path]) -> None:
+    policies = ("default", "fragmentation", "spread")
+    default, fragmentation, spread = (run_bench(*files, policy, 1)["gpu_allocation_percent"] for policy in policies)
+    assert default == fragmentation != spread
+
+
 def test_gpu_models_restrict_placement(files: tuple[Path, Path]) -> None:
     files[0].write_text("cpu_milli,memory_mib,gpu,model\n9000,9000,4,T4\n9000,9000,4,P100\n")
     files[1].write_text("cpu_milli,memory_mib,num_gpu,gpu_milli,gpu_spec\n100,100,1,1000,P100|V100\n")

@@ -53,7 +53,10 @@ def has_room(store: StateStore, job: JobRecord, slot: int, staying: Collection[i
         return False
     taken = {cpu for row in staying for cpu in attempts.cpus.get(row, ())}
     free_cpus = [cpu for _, threads in node.cpus.cores for cpu in threads if cpu not in taken]
-    if not _policy_admits(node, job.exclusive_cpus, free_cpus, -(-job.spec.gpu_thousandths // 1000), usable_gpus):
+    allowed = _allowed_sets(node, job.exclusive_cpus, free_cpus, -(-job.spec.gpu_thousandths // 1000), usable_gpus)
+    if job.exclusive_cpus and _must_bind_memory(node):
+        allowed = [subset for subset in allowed if _free_memory(store, node, subset, staying) >= job.need.memory_bytes]
+    if not allowed:
         return False
 
     # Overcommit raises what a node offers in total, but each allocation must still fit the real machine.
@@ -65,24 +68,41 @@ def has_room(store: StateStore, job: JobRecord, slot: int, staying: Collection[i
     )
 
 
+def _must_bind_memory(node: Registration) -> bool:
+    return bool(node.cpus.cores and node.cpus.memory_bytes) and node.cpus.policy in ("restricted", "single-numa-node")
+
+
+def _free_memory(store: StateStore, node: Registration, subset: tuple[int, ...], staying: Collection[int]) -> int:
+    """Return the bytes that can be bound to a set of NUMA nodes. It has none if it overlaps another set in use."""
+    sharing = [row for row in staying if set(subset) & set(store.attempts.mems(row))]
+    if any(store.attempts.mems(row) != subset for row in sharing):
+        return 0
+    size_bytes = sum(size for numa, size in enumerate(node.cpus.memory_bytes) if numa in subset)
+    return size_bytes - sum(store.attempts.need(row).memory_bytes for row in sharing)
+
+
 def check_alignment(store: StateStore) -> str:
-    """Describe a live attempt whose GPUs and exclusive CPUs violate its node's topology policy, or return ""."""
+    """Describe a live attempt whose GPUs, exclusive CPUs or memory violate its node's topology policy, or return ""."""
     for name, slot in store.nodes.slot_of.items():
         for row in store.nodes.rows[slot]:
             cpus, share = store.attempts.cpus.get(row, ()), store.attempts.gpus.get(row)
             gpus = () if share is None else share.devices
-            if not _policy_admits(store.nodes.entries[slot], len(cpus), cpus, len(gpus), gpus):
+            node, mems = store.nodes.entries[slot], store.attempts.mems(row)
+            allowed = _allowed_sets(node, len(cpus), cpus, len(gpus), gpus)
+            if not allowed:
                 return f"{store.allocation_of(row)} spans too many NUMA nodes of {name}: CPUs {cpus}, GPUs {gpus}"
+            if (mems or (cpus and _must_bind_memory(node))) and mems not in allowed:
+                return f"{store.allocation_of(row)} has CPUs {cpus} and GPUs {gpus} of {name}, but the memory of {mems}"
     return ""
 
 
-def _policy_admits(
+def _allowed_sets(
     node: Registration, cpu_count: int, cpus: Collection[int], gpu_count: int, gpus: Collection[int]
-) -> bool:
-    """Return whether one set of NUMA nodes that the policy allows has enough of these CPUs and of these GPUs."""
+) -> list[tuple[int, ...]]:
+    """Return the sets of NUMA nodes that the policy allows, and that have enough of these CPUs and of these GPUs."""
     numa_of_cpu = {cpu: numa for numa, threads in node.cpus.cores for cpu in threads}
     numa_of_gpu = {gpu: numa for gpu, (numa, _) in enumerate(node.gpus.places)}
-    numa_nodes = sorted({*numa_of_cpu.values(), *numa_of_gpu.values()})
+    numa_nodes = sorted({*numa_of_cpu.values(), *numa_of_gpu.values(), *range(len(node.cpus.memory_bytes))})
     sets = [subset for width in range(len(numa_nodes) + 1) for subset in combinations(numa_nodes, width)]
     allowed = sets
     for numa_of, count, free in ((numa_of_cpu, cpu_count, cpus), (numa_of_gpu, gpu_count, gpus)):
@@ -93,4 +113,4 @@ def _policy_admits(
         widest = {"single-numa-node": 1, "restricted": min(widths, default=0)}.get(node.cpus.policy, len(numa_nodes))
         allowed = [subset for subset in allowed if len(subset) <= widest]
         allowed = [subset for subset in allowed if sum(numa_of[unit] in subset for unit in free) >= count]
-    return bool(allowed)
+    return allowed

@@ -760,7 +760,7 @@ def _exclusive_cpu_calls(rng: Random, profile: Profile, end_ms: int) -> list[Cal
     largest = {"skerry/node": max(sizes, key=sizes.__getitem__)}
 
     def submit(at_ms: int, name: str, number: int, cpus: int, **more: Any) -> Call:
-        size = {"cpu": str(cpus), "memory": "16Mi"}
+        size = {"cpu": str(cpus), "memory": f"{16 * cpus}Mi"}
         job = _job(rng, name, batch=False) | {"pool": "all", "tolerations": [{"operator": "Exists"}]}
         job |= {"resources": {"requests": size, "limits": size}, "nodeSelector": largest, "replicas": 1, **more}
         return _call(rng, profile, at_ms, "submit", name, number, job=job)

@@ -447,5 +447,6 @@ def _node_event(do: str, entry: Registration, index: int) -> Change:
         "address": entry.address,
         "state": entry.display_state,
         **({"subnet": entry.subnet} if entry.subnet else {}),
+        **({"numa_memory": list(entry.cpus.memory_bytes)} if entry.cpus.memory_bytes else {}),
     }
     return "node", fields

@@ -32,7 +32,7 @@ def test_the_conformance_suite_passes_on_cgroup_v2(booted: tuple[dict[str, Any] 
     summary, console = booted
     assert summary is not None, console[-4000:]
     assert summary["failed"] == [], console[-8000:]
-    assert (summary["kind"], summary["ran"], summary["skipped"]) == ("v2", 15, 0 if SOAK else 1)
+    assert (summary["kind"], summary["ran"], summary["skipped"]) == ("v2", 16, 0 if SOAK else 1)
 
 
 def test_in_a_container_on_cgroup_v2_an_agent_gets_limits_once_the_container_is_prepared(

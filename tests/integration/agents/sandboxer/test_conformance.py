@@ -25,4 +25,4 @@ def test_the_conformance_suite_passes_on_this_machine(kind: str, tmp_path: Path,
     done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=110)
     assert done.returncode == 0, done.stdout[-4000:] + done.stderr[-2000:]
     summary = json.loads(done.stdout.splitlines()[-1].removeprefix("CONFORMANCE "))
-    assert (summary["kind"], summary["ran"], summary["failed"], summary["skipped"]) == (kind, 15, [], 0)
+    assert (summary["kind"], summary["ran"], summary["failed"], summary["skipped"]) == (kind, 16, [], 0)

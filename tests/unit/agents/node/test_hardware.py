@@ -33,6 +33,17 @@ def test_cpus_are_grouped_by_numa_node_and_core_without_the_reserved_ones(tmp_pa
     assert cpus.discover(range(2), "", "none", tmp_path).cores == ((0, (1,)),)
 
 
+def test_memory_is_reported_for_the_numa_nodes_that_the_agent_may_use(tmp_path: Path) -> None:
+    (tmp_path / "self").mkdir()
+    (tmp_path / "self/status").write_text("Mems_allowed:\t5\nMems_allowed_list:\t0,2\n")
+    for numa in range(4):
+        directory = tmp_path / f"devices/system/node/node{numa}"
+        directory.mkdir(parents=True)
+        (directory / "meminfo").write_text(f"Node {numa} MemTotal:    {102_400 * (numa + 1)} kB\n")
+    assert cpus.discover(range(2), "", "restricted", tmp_path, tmp_path).memory_bytes == (95 << 20, 0, 285 << 20)
+    assert cpus.discover(range(2), "", "none", tmp_path, tmp_path).memory_bytes == ()
+
+
 @pytest.mark.parametrize("reserved", ["0-1", "2", "1-0", "x", "0,", "-1", "0-99999999999"])
 def test_bad_reserved_cpus_are_rejected(reserved: str, tmp_path: Path) -> None:
     with pytest.raises(ValueError, match=r"CPU|invalid"):

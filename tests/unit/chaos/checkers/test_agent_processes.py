@@ -445,6 +445,18 @@ def test_overlapping_exclusive_cpus_are_found(second: list[int], disjoint: bool)
     assert capacity(run.trace).ok is disjoint
 
 
+@pytest.mark.parametrize(
+    ("mems", "size_bytes", "fits"), [([0], 40, True), ([0], 41, False), ([1], 100, True), ([0, 1], 1, False)]
+)
+def test_over_allocated_or_overlapping_numa_memory_is_found(mems: list[int], size_bytes: int, fits: bool) -> None:
+    run = Run().at(0, "n1", "node", do="register", index=1, node="a1", capacity={"pids": 9}, numa_memory=[100, 100])
+    run.at(1, "n1", "node", do="label", index=1, node="a1")
+    for index, bound, memory in ((2, [0], 60), (3, mems, size_bytes)):
+        placed = {"allocation": f"d/r.{index}", "attempt": 1, "node": "a1", "requests": {"memory_bytes": memory}}
+        run.at(index, "n1", "place", do="bind", index=index, mems=bound, **placed)
+    assert capacity(run.trace).ok is fits
+
+
 @pytest.mark.parametrize(("second", "fits"), [(500, True), (600, False)])
 def test_over_allocated_gpu_is_found(second: int, fits: bool) -> None:
     run = Run().at(0, "n1", "node", do="register", index=1, node="a1", capacity={"cpu_millicores": 4000})

@@ -12,9 +12,11 @@ import pytest
 
 from cluster.errors import BadRequest
 from scheduler.api.endpoints.profiles import ProfileHandlers, SetProfileRequest
+from scheduler.explain.placement import explain
 from scheduler.model import commands
 from scheduler.model.responses.allocations import Allocation
 from scheduler.model.types import Gpus
+from scheduler.planner.planner import Planner
 from scheduler.state.tables.jobs import REQUEST_SIZES_MAX, GpuDemand
 from tests.support.scheduler.scheduler_world import GIB, SchedulerWorld, job
 from tests.support.scheduler.state_queries import job_detail
@@ -95,6 +97,54 @@ def test_job_profile_overrides_namespace_which_overrides_cluster(
     world.submit(job("web", replicas=4, profile=own))
     world.schedule()
     assert used(world, "web") == nodes
+
+
+@pytest.mark.parametrize(
+    ("kind", "gpu_thousandths", "chooser", "profile"),
+    [
+        ("batch", 1000, "nobody", "fragmentation"),
+        ("batch", 0, "nobody", "spread"),
+        ("service", 1000, "nobody", "spread"),
+        ("batch", 1000, "job", "spread"),
+        ("batch", 1000, "namespace", "spread"),
+        ("batch", 1000, "cluster", "spread"),
+    ],
+)
+def test_only_batch_jobs_with_gpus_pack_by_default(kind: Any, gpu_thousandths: int, chooser: str, profile: str) -> None:
+    world = SchedulerWorld()
+    for node in NODES:
+        world.register(node, gpus=Gpus(4, "x"))
+    world.submit(job("first"))
+    world.schedule()
+    if chooser in ("namespace", "cluster"):
+        world.apply(commands.SetProfile("default" if chooser == "namespace" else "", "spread", 1))
+    own = "spread" if chooser == "job" else ""
+    world.submit(job("work", kind=kind, gpu_thousandths=gpu_thousandths, profile=own))
+    world.schedule()
+    explained = explain(world.state, "default/work", world.now_ms)
+    shares_node = world.formatted("default/work.0").node == world.formatted("default/first.0").node
+    assert (explained.profile, shares_node) == (profile, profile == "fragmentation")
+    assert ("default for batch jobs" in explained.profile_reason) == (profile == "fragmentation")
+
+
+def test_batch_job_without_gpus_packs_only_where_it_would_strand_requested_gpus() -> None:
+    world = SchedulerWorld()
+    for node in NODES:
+        world.register(node, gpus=Gpus(4, "x"))
+    planner = Planner(world.state)
+
+    def nodes_used(name: str) -> int:
+        world.submit(job(name, kind="batch", replicas=2))
+        world.plan(*planner.plan(world.now_ms).placements)
+        return used(world, name)
+
+    assert nodes_used("no-demand") == 2
+    world.submit(job("train", gpu_thousandths=1000))
+    assert nodes_used("gpu-pool") == 1
+    assert "most nodes have GPUs" in explain(world.state, "default/gpu-pool", world.now_ms).profile_reason
+    for node in NODES:
+        world.register(f"plain-{node}")
+    assert nodes_used("mixed-pool") == 2
 
 
 def test_changing_the_profile_restarts_nothing() -> None:

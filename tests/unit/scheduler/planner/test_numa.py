@@ -1,4 +1,4 @@
-"""Topology policies align GPUs and exclusive CPUs: against kubelet's rule, and through the planner and apply."""
+"""Topology policies align GPUs, exclusive CPUs and memory: against kubelet's rule, and in the planner and apply."""
 
 from __future__ import annotations
 
@@ -17,20 +17,27 @@ from scheduler.engine.rules.cpus import CpuPool
 from scheduler.engine.rules.numa import Hardware, Layout, Need
 from scheduler.explain.placement import check_feasible, explain
 from scheduler.fsm import FSM
+from scheduler.model.agent_protocol import Assignment
 from scheduler.model.types import Cpus, Gpus, Limits, ResolvedJob
 from scheduler.planner.planner import Planner
+from scheduler.state import views
 from tests.support.budget import seeds
 from tests.support.scheduler.planning import make_plan
-from tests.support.scheduler.scheduler_world import MIB, STOPPED, SchedulerWorld, job
+from tests.support.scheduler.scheduler_world import BAD, MIB, STOPPED, SchedulerWorld, job
 
 POLICIES = ("best-effort", "restricted", "single-numa-node")
 
 
-def machine(policy: str, cpus: tuple[int, ...], gpus: tuple[int, ...], links: Any = ()) -> dict[str, Any]:
-    """Describe a node by its CPUs and GPUs in each NUMA node. NUMA node N has the CPUs from 10·N on."""
+def machine(
+    policy: str, cpus: tuple[int, ...], gpus: tuple[int, ...], links: Any = (), memory_mib: tuple[int, ...] = ()
+) -> dict[str, Any]:
+    """Describe a node by its CPUs, GPUs and memory in each NUMA node. NUMA node N has the CPUs from 10·N on."""
     cores = [(numa, (10 * numa + cpu,)) for numa, size in enumerate(cpus) for cpu in range(size)]
     places = tuple((numa, numa) for numa, size in enumerate(gpus) for _ in range(size))
-    return {"cpus": msgspec.convert((cores, policy), Cpus), "gpus": Gpus(len(places), "x", places, links)}
+    return {
+        "cpus": msgspec.convert((cores, policy, [size * MIB for size in memory_mib]), Cpus),
+        "gpus": Gpus(len(places), "x", places, links),
+    }
 
 
 def cluster(*description: Any) -> SchedulerWorld:
@@ -39,9 +46,9 @@ def cluster(*description: Any) -> SchedulerWorld:
     return world
 
 
-def training(name: str, gpus: float, cpus: int = 0, **changes: Any) -> ResolvedJob:
-    pinned = {"cpu_millicores": 1000 * cpus, "limits": Limits(1000 * cpus, 64 * MIB, 0)} if cpus else {}
-    return job(name, gpu_thousandths=int(1000 * gpus), **pinned, **changes)
+def training(name: str, gpus: float, cpus: int = 0, mib: int = 64, **changes: Any) -> ResolvedJob:
+    pinned = {"cpu_millicores": 1000 * cpus, "limits": Limits(1000 * cpus, mib * MIB, 0)} if cpus else {}
+    return job(name, gpu_thousandths=int(1000 * gpus), memory_bytes=mib * MIB, **pinned, **changes)
 
 
 def run(world: SchedulerWorld, spec: ResolvedJob) -> tuple[list[int], list[int]]:
@@ -81,7 +88,8 @@ def test_admission_agrees_with_merged_topology_hints(policy: str) -> None:
         aligned = Hardware(1000 * np.array(idle), pool.with_free(free_cpus), layout).align(Need(1000 * gpus, cpus))
         assert (aligned is not None) == is_admitted[policy]
         if aligned and hints:
-            share, counts = aligned
+            share, counts, _ = aligned
+            assert share is not None
             used = {device // 2 for device in share.devices} | set(np.flatnonzero(counts).tolist())
             assert tuple(sorted(used)) in hints
 
@@ -132,14 +140,132 @@ def test_oracle_catches_its_mutation() -> None:
     assert "NUMA" in check_alignment(world.state.store)
 
 
+def two_sockets(policy: str, memory_mib: tuple[int, ...] = (100, 100)) -> SchedulerWorld:
+    return cluster(policy, (3, 3), (), (), memory_mib)
+
+
+def bind(world: SchedulerWorld, name: str, cpus: int, mib: int, **changes: Any) -> tuple[list[int], tuple[int, ...]]:
+    """Run a job, and return its exclusive CPUs and the NUMA nodes of its memory."""
+    _, given = run(world, training(name, 0, cpus, mib, **changes))
+    return given, world.formatted(f"default/{name}.0").mems
+
+
+@pytest.mark.parametrize(
+    ("policy", "memory_mib", "expected"),
+    [
+        ("single-numa-node", (100, 100), [([0], (0,)), ([10], (1,)), ([], ())]),
+        ("restricted", (100, 100), [([0], (0,)), ([10], (1,)), ([], ())]),
+        ("best-effort", (100, 100), [([0], (0,)), ([10], (1,)), ([1], ())]),
+        ("none", (100, 100), [([0], ()), ([1], ()), ([2], ())]),
+        ("single-numa-node", (), [([0], ()), ([1], ()), ([2], ())]),
+        ("single-numa-node", (0, 200), [([10], (1,)), ([11], (1,)), ([12], (1,))]),
+    ],
+)
+def test_cpus_come_from_a_numa_node_with_free_memory(policy: str, memory_mib: tuple[int, ...], expected: Any) -> None:
+    world = two_sockets(policy, memory_mib)
+    assert [bind(world, name, 1, 60) for name in "abc"] == expected
+
+
+@pytest.mark.parametrize("policy", POLICIES)
+def test_memory_of_two_numa_nodes_needs_a_policy_that_allows_both(policy: str) -> None:
+    world = two_sockets(policy)
+    assert (check_feasible(world.state, training("big", 0, 1, 150)) is None) == (policy == "best-effort")
+    assert bind(world, "wide", 4, 150)[1] == (() if policy == "single-numa-node" else (0, 1))
+
+
+def test_memory_is_never_bound_to_overlapping_sets() -> None:
+    world = two_sockets("restricted")
+    assert bind(world, "wide", 4, 10)[1] == (0, 1)
+    assert bind(world, "narrow", 1, 10) == ([], ())
+    assert "190Mi (only for allocations in 2 NUMA nodes)" in explain(world.state, "default/narrow", world.now_ms).reason
+    world.stop("wide")
+    stop_victims(world)
+    world.schedule()
+    assert world.formatted("default/narrow.0").mems == (0,)
+
+
+def test_job_without_memory_waits_with_a_reason_and_a_higher_priority_preempts() -> None:
+    world = two_sockets("single-numa-node")
+    bind(world, "kept", 1, 60, priority=5)
+    bind(world, "victim", 1, 60)
+    bind(world, "late", 1, 60)
+    reason = explain(world.state, "default/late", world.now_ms).reason
+    assert "60Mi memory in 1 NUMA node (single-numa-node) on a1, which has 2 + 2 CPUs and 40Mi + 40Mi memory" in reason
+    assert [refusal.code for refusal in world.plan(world.at("default/late.0", "a1")).refused] == ["no-numa-alignment"]
+    bind(world, "urgent", 1, 90, priority=9)
+    stop_victims(world)
+    world.schedule()
+    assert (world.formatted("default/urgent.0").mems, world.state_of("default/kept.0")) == ((1,), "placed")
+
+
+def test_gang_needs_bound_memory_for_every_member() -> None:
+    world = two_sockets("single-numa-node")
+    assert bind(world, "three", 1, 60, replicas=3, gang=True) == ([], ())
+    assert len(world.plan(*(world.at(f"default/three.{number}", "a1") for number in range(3))).refused) == 3
+
+
+def test_gpus_and_memory_share_a_numa_node() -> None:
+    world = cluster("single-numa-node", (1, 1), (1, 1), (), (50, 100))
+    assert run(world, training("train", 1, 1)) == ([1], [10])
+
+
+def test_memory_is_bound_although_the_places_of_the_gpus_are_unknown() -> None:
+    world = SchedulerWorld()
+    world.register("a1", cpu=16_000, cpus=machine("restricted", (2, 2), (), (), (50, 200))["cpus"], gpus=Gpus(2, "x"))
+    assert [run(world, training(name, 1, 1)) for name in "abc"] == [([0], [10]), ([1], [11]), ([], [])]
+
+
+def test_bound_memory_stays_counted_when_the_agent_registers_again_and_is_sent_to_it() -> None:
+    world = two_sockets("single-numa-node", (100, 50))
+    bind(world, "first", 1, 60)
+    for memory_mib in ((), (100, 51)):
+        world.register("a1", cpu=16_000, **machine("single-numa-node", (3, 3), (), (), memory_mib))
+    assert bind(world, "second", 1, 60) == ([], ())
+    (row,) = world.state.store.nodes.rows[0]
+    assignment = views.instruction_for(world.state.store, row)
+    assert isinstance(assignment, Assignment)
+    assert assignment.mems == (0,)
+
+
+def test_restart_keeps_its_bound_memory_from_a_waiting_job() -> None:
+    world = two_sockets("single-numa-node", (100, 10))
+    bind(world, "db", 1, 60)
+    bind(world, "rival", 1, 60)
+    world.report("default/db.0", "exited", BAD)
+    world.schedule()
+    world.now_ms += 60_000
+    world.schedule()
+    assert (world.formatted("default/db.0").mems, world.state_of("default/rival.0")) == ((0,), "pending")
+
+
+@pytest.mark.parametrize(("mib", "is_replaced"), [(90, True), (110, False)])
+def test_update_stops_a_copy_only_if_its_new_memory_can_be_bound(mib: int, is_replaced: bool) -> None:
+    world = two_sockets("single-numa-node", (100, 10))
+    bind(world, "db", 1, 60)
+    world.report("default/db.0", "running")
+    world.submit(training("db", 0, 1, mib))
+    world.schedule()
+    assert bind(world, "rival", 1, 30)[1] == (() if is_replaced else (0,))
+    stop_victims(world)
+    world.schedule()
+    shown = world.formatted("default/db.0")
+    assert (shown.mems, shown.attempt > 1) == ((0,), is_replaced)
+
+
+@pytest.mark.parametrize("memory_mib", [(), (150, 200, 100)])
 @pytest.mark.parametrize("seed", seeds(150, in_ci=3))
-def test_random_jobs_are_aligned_and_none_that_fits_stays_pending(seed: int) -> None:
+def test_random_jobs_are_aligned_and_none_that_fits_stays_pending(seed: int, memory_mib: tuple[int, ...]) -> None:
     rng, world = Random(seed), SchedulerWorld()
     for node in ("a1", "a2"):
-        world.register(node, cpu=16_000, **machine(POLICIES[seed % 3], (3, 4, 2), (2, 3, 1), ((1, 2),)))
+        world.register(node, cpu=16_000, **machine(POLICIES[seed % 3], (3, 4, 2), (2, 3, 1), ((1, 2),), memory_mib))
     warm, store = Planner(world.state), world.state.store
     for step in range(25):
-        shape = {"replicas": rng.randint(1, 3), "priority": rng.randrange(3), "gang": rng.random() < 0.3}
+        shape: dict[str, Any] = {
+            "replicas": rng.randint(1, 3),
+            "priority": rng.randrange(3),
+            "gang": rng.random() < 0.3,
+        }
+        shape["mib"] = rng.choice((30, 64, 120, 250))
         world.submit(training(f"j{step}", rng.choice((0, 0.3, 0.6, 1, 2, 4)), rng.choice((0, 1, 2, 5)), **shape))
         if rng.random() < 0.6:
             world.stop(f"j{rng.randint(0, step)}")
@@ -157,3 +283,4 @@ def test_random_jobs_are_aligned_and_none_that_fits_stays_pending(seed: int) -> 
     restored = FSM()
     restored.restore(world.state.index, 1, world.state.freeze().chunks())
     assert restored.store.nodes.numa == store.nodes.numa
+    assert restored.store.nodes.cpus.pools == store.nodes.cpus.pools
