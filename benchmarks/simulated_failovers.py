@@ -1,15 +1,18 @@
 """Measure leader failover in virtual time, on networks with round trips of 1, 10 and 100 ms.
 
-``python -m benchmarks.simulated_failovers [SEEDS]`` prints the table in docs/component-benchmarks.md. It measures the
-protocol and its timeouts: disk writes take 0.1 to 2 ms and computation takes no time. `python -m benchmarks raft`
-measures real processes.
+``python -m benchmarks.simulated_failovers [SEEDS] [--docs FILE]`` makes the table in docs/component-benchmarks.md. It
+measures the protocol and its timeouts: disk writes take 0.1 to 2 ms and computation takes no time.
+`python -m benchmarks raft` measures real processes.
 """
 
 from __future__ import annotations
 
-import sys
+from pathlib import Path
 from statistics import median, quantiles
 
+import click
+
+from testbed.doc_tables import rewrite_table
 from testbed.sim.failovers import Failover, FailoverCluster, failovers
 from testbed.sim.settings import quiet
 
@@ -31,25 +34,38 @@ def row(round_trip_ms: int, how: str, found: list[Failover]) -> str:
     """One line of the table."""
     elected = [failover.elected_ms for failover in found]
     acknowledged = [failover.acknowledged_ms for failover in found]
-    late = quantiles(elected, n=20)[-1]
+    late = quantiles(elected, n=20, method="inclusive")[-1]
     return (
         f"| {round_trip_ms} ms | {how} | {median(elected):.0f} | {late:.0f} | {max(elected):.0f} "
         f"| {median(acknowledged):.0f} | {max(acknowledged):.0f} |"
     )
 
 
-def main(seeds: int) -> None:
-    """Print everything."""
+@click.command()
+@click.argument("seeds", type=click.IntRange(2), default=100)
+@click.option(
+    "--docs",
+    type=click.Path(path_type=Path, exists=True, dir_okay=False, writable=True),
+    help="Rewrite the generated table of this document.",
+)
+def main(seeds: int, docs: Path | None) -> None:
+    """Measure SEEDS failovers for each case, then count the elections of undisturbed clusters."""
+    lines = [
+        "| round trip | leader | elected, median ms | p95 | worst | next write, median ms | worst |",
+        "| --- | --- | ---: | ---: | ---: | ---: | ---: |",
+    ]
     with quiet():
+        for power, how in ((False, "killed"), (True, "power lost")):
+            for round_trip_ms in ROUND_TRIPS_MS:
+                lines.append(row(round_trip_ms, how, failovers(round_trip_ms, range(seeds), power=power)))
+        table = "\n".join(lines)
+        print(table, flush=True)
+        if docs is not None:
+            rewrite_table(docs, "bench failovers", table)
         for round_trip_ms in ROUND_TRIPS_MS:
             counts = [elections(round_trip_ms, seed) for seed in range(QUIET_SEEDS)]
             print(f"{round_trip_ms} ms: elections in {MINUTES} minutes: {counts}", flush=True)
-        print("| round trip | leader | elected, median ms | p95 | worst | next write, median ms | worst |")
-        print("| --- | --- | ---: | ---: | ---: | ---: | ---: |")
-        for power, how in ((False, "process killed"), (True, "power lost")):
-            for round_trip_ms in ROUND_TRIPS_MS:
-                print(row(round_trip_ms, how, failovers(round_trip_ms, range(seeds), power=power)), flush=True)
 
 
 if __name__ == "__main__":
-    main(int(sys.argv[1]) if len(sys.argv) > 1 else 100)
+    main()

@@ -178,7 +178,8 @@ class VoteRequest(Struct, frozen=True, gc=False, array_like=True, tag=3):
     """RequestVote (§5.2, §5.4.1). With `pre`, it is a pre-vote and changes no term (dissertation §9.6).
 
     `sent_ns` is the candidate's clock, echoed in the reply; 0 means untimed. `tiebreak` is random: of two
-    pre-candidates with equal logs, the one with the higher value continues.
+    pre-candidates with equal logs, the one with the higher value continues. A pre-vote is `early` if the sender has
+    lost its connections to the leader, but does not know yet whether the leader has exited.
     """
 
     term: Term
@@ -188,15 +189,17 @@ class VoteRequest(Struct, frozen=True, gc=False, array_like=True, tag=3):
     transfer: bool
     sent_ns: int = 0
     tiebreak: int = 0
+    early: bool = False
 
 
 class VoteReply(Struct, frozen=True, gc=False, array_like=True, tag=4):
-    """The response to `VoteRequest`. A granted pre-vote carries the requested term."""
+    """The response to `VoteRequest`. A granted pre-vote carries the requested term. `early` echoes the request."""
 
     term: Term
     granted: bool
     pre: bool
     sent_ns: int = 0
+    early: bool = False
 
 
 class BootstrapRequest(Struct, frozen=True, gc=False, array_like=True, tag=5):

@@ -65,7 +65,7 @@ class BenchReplica:
             deliver=lambda sender, message, store: self.driver.receive(sender, message, store),
             serve=self._serve,
             network=self._network,
-            on_peer_down=lambda peer: self.driver.peer_gone(peer),
+            on_peer_down=lambda peer, is_refused: self.driver.peer_down(peer, is_refused),
         )
         self.driver = Driver(
             config=CoreConfig(

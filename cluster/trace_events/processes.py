@@ -134,6 +134,8 @@ class _Message(Declaration, frozen=True):
     accepted: bool = False
     pre: bool = False
     """The vote is a pre-vote."""
+    early: bool = False
+    """The pre-vote counts only if the leader refuses the candidate's redial."""
     granted: bool = False
     offset: int = 0
     """The position in a snapshot."""

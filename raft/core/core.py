@@ -21,6 +21,7 @@ from raft.core.events import (
     Digested,
     Effect,
     Event,
+    PeerDisconnected,
     PeerGone,
     Persisted,
     Proposed,
@@ -155,6 +156,8 @@ class Core:
                 self._transfer.request(event)
             case ChangeMembers():
                 self._membership.request(event)
+            case PeerDisconnected():
+                self._elections.leader_disconnected(event.peer)
             case PeerGone():
                 self._elections.leader_gone(event.peer)
             case SpaceChanged():

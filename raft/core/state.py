@@ -166,6 +166,7 @@ class State:
         restoring: Whether the state machine is still loading the snapshot at `applied_index`.
         timeout_ns: The current election timeout T.
         late_vote_ns: How long the last vote took that came too late to count. 0 once there is a leader.
+        suspects_leader: Whether the connections to the leader have closed since its last message.
         peer_grace, disk_grace: The extra time that the peers and the disk get after this replica has stalled.
         last_append_ns: When the log last grew, or the process started. Used by `LeaderLease`, like the next two.
         released_term: The term whose leader has released its lease.
@@ -214,6 +215,7 @@ class State:
         self.write_ns = 0
         self._reply_windows: dict[str, tuple[int, int, int]] = {}
         self.leader_heard_ns = -NEVER_NS
+        self.suspects_leader = False
         self.peer_grace, self.disk_grace = GracePeriod(), GracePeriod()
         self.last_append_ns = now_ns
         self.released_term = -1
@@ -370,6 +372,7 @@ class State:
         if silence_ns < 2 * self.timeout_ns:
             self.observe_latency(silence_ns, "waiting for a message", leader)
         self.leader_heard_ns = self.now_ns
+        self.suspects_leader = False
         self.reset_election_timer()
 
     def reset_election_timer(self) -> None:
@@ -468,6 +471,7 @@ class State:
             self.progress = {}
             self.reset_election_timer()
         self.role, self.leader, self.is_leader = role, leader, role is Role.LEADER
+        self.suspects_leader = False
         if leader is not None:
             self.late_vote_ns = 0
         if before != (role, self.term, leader):

@@ -238,9 +238,9 @@ class Driver:
         else:
             self._run_guarded(self._turn_without_applying)
 
-    def peer_gone(self, peer: str) -> None:
-        """Report that `peer` appears to have exited: its connection closed and reconnecting is refused."""
-        self._run_guarded(self._node.peer_gone, peer)
+    def peer_down(self, peer: str, is_refused: bool) -> None:
+        """Report that the connections with `peer` have closed. If a redial `is_refused`, it appears to have exited."""
+        self._run_guarded(self._node.peer_down, peer, is_refused)
 
     async def propose(self, data: bytes, *, timeout_s: float, label: str = "") -> Outcome:
         """Commit and apply a command. Proposals made in the same loop iteration are batched.

@@ -63,6 +63,7 @@ class MessageFields(TypedDict):
     index: NotRequired[int]
     accepted: NotRequired[bool]
     pre: NotRequired[bool]
+    early: NotRequired[bool]
     granted: NotRequired[bool]
     offset: NotRequired[int]
 
@@ -84,9 +85,11 @@ def describe(message: Message) -> MessageFields:
     if isinstance(message, AppendReply):
         return {"type": name, "term": message.term, "index": message.match_index, "accepted": message.accepted}
     if isinstance(message, VoteRequest):
-        return {"type": name, "term": message.term, "index": message.last_index, "pre": message.pre}
+        index = message.last_index
+        return {"type": name, "term": message.term, "index": index, "pre": message.pre, "early": message.early}
     if isinstance(message, VoteReply):
-        return {"type": name, "term": message.term, "pre": message.pre, "granted": message.granted}
+        granted = message.granted
+        return {"type": name, "term": message.term, "pre": message.pre, "early": message.early, "granted": granted}
     if isinstance(message, TimeoutNow):
         return {"type": name, "term": message.term}
     if isinstance(message, DigestReport):

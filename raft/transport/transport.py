@@ -71,8 +71,8 @@ class PeerTransport:
         gate: Authenticates dialers. In clear text, this replica presents its link token.
         deliver: Called with (sender, Raft message, sender's store ID). Must not block.
         serve: Handles an RPC: (sender, method, body) -> body. A SkerryError reaches the caller as a PeerError.
-        on_peer_down: Called when a peer's process appears to have exited: its links are closed, its port refuses
-            connections and no route to it remains. It may be called repeatedly, and may be wrong.
+        on_peer_down: Called with (peer, is_refused) when a peer's links are closed and no route to it remains. If its
+            port also refuses connections, its process appears to have exited. It may be called repeatedly.
         requests_max: Limit on concurrent incoming RPCs.
         ping_ns: The interval between pings.
         on_rejected: Called with (peer, code) when a peer rejects our handshake.
@@ -91,7 +91,7 @@ class PeerTransport:
         deliver: Callable[[str, Message, str], None],
         serve: Callable[[str, str, bytes], Awaitable[bytes]],
         network: Network,
-        on_peer_down: Callable[[str], None],
+        on_peer_down: Callable[[str, bool], None],
         requests_max: int = REQUESTS_MAX_DEFAULT,
         ping_ns: int = PING_NS_DEFAULT,
         on_rejected: Callable[[str, str], None] = lambda peer, code: None,
@@ -369,12 +369,13 @@ class PeerTransport:
         self._rpc.fail_pending(link, reason)
         if self.router is not None:
             self.router.wake()
+        self._check_peer_down(link.peer)
 
     def _check_peer_down(self, peer: str) -> None:
-        """Report a peer as down if both directions are closed, its port refuses connections and it has no route."""
+        """Report a peer as down if both directions are closed and it has no route."""
         link = self._links.get(peer)
-        if link is not None and link.absent and not self._acceptor.count(peer) and peer not in self._relayed:
-            self._on_peer_down(peer)
+        if link is not None and not link.connected and not self._acceptor.count(peer) and peer not in self._relayed:
+            self._on_peer_down(peer, link.absent)
 
     def _current_identity(self) -> Identity:
         me = self._identity

@@ -7,6 +7,7 @@ vote until the configuration lists it. Section numbers refer to the Raft paper u
 from __future__ import annotations
 
 from collections import deque
+from math import inf
 
 from chaos.checkers.base import ConfigurationRule, DurabilityRule, LeaderRule, Rule
 from chaos.trace.events import FLUSH_MS, Event, Incarnation, Trace, is_row
@@ -123,7 +124,8 @@ class LeaderCompleteness(Rule):
 class PreVoteQuorum(ConfigurationRule):
     """A candidate starts a term only after winning a pre-vote, or by leadership transfer (dissertation §9.6, §3.10).
 
-    A replica that rejoins therefore cannot depose a leader that still has a majority.
+    A replica that rejoins therefore cannot depose a leader that still has a majority. The grants of an early pre-vote
+    count only if the leader then refused the candidate's dial, so a mere reset of connections elects no one.
     """
 
     name = "no-healthy-leader-deposed"
@@ -133,8 +135,17 @@ class PreVoteQuorum(ConfigurationRule):
     def __init__(self) -> None:
         super().__init__()
         self._granted: dict[tuple[Incarnation, int], dict[str, Event]] = {}
+        self._granted_early: dict[tuple[Incarnation, int], dict[str, Event]] = {}
+        self._roles: dict[Incarnation, Event] = {}
+        self._refused_in_term: dict[Incarnation, int] = {}
         self._transfers: dict[Incarnation, Event] = {}
         self._suspects: list[tuple[Event, str]] = []
+
+    def on_conn(self, event: Event) -> None:
+        """Record that a replica failed to dial its leader."""
+        role = self._roles.get((event.n, event.inc))
+        if event.text("what") == "refused" and role is not None and event.text("peer") == role.text("leader"):
+            self._refused_in_term[event.n, event.inc] = role.number("term")
 
     def on_recv(self, event: Event) -> None:
         """Record a granted pre-vote or a TimeoutNow message."""
@@ -142,12 +153,14 @@ class PreVoteQuorum(ConfigurationRule):
         if kind == "vote-reply":
             if event.get("pre") is True and event.get("granted") is True:
                 key = ((event.n, event.inc), event.number("term"))
-                self._granted.setdefault(key, {})[event.text("fr")] = event
+                granted = self._granted_early if event.get("early") is True else self._granted
+                granted.setdefault(key, {})[event.text("fr")] = event
         elif kind == "timeout-now":
             self._transfers[event.n, event.inc] = event
 
     def on_role(self, event: Event) -> None:
         """Check that a new candidate won its pre-vote."""
+        self._roles[event.n, event.inc] = event
         config = self._configs.of(event)
         if event.get("role") != "candidate" or config is None:
             return
@@ -156,6 +169,8 @@ class PreVoteQuorum(ConfigurationRule):
         if self._transfers.pop(incarnation, None) is not None:
             return  # the target of a leadership transfer skips the pre-vote
         supporters = {event.n, *self._granted.get((incarnation, term), ())}
+        if self._refused_in_term.get(incarnation) == term - 1:
+            supporters.update(self._granted_early.get((incarnation, term), ()))
         if not any(config.has_quorum(supporters) for config in self._configs.recent(event)):
             self._suspects.append(
                 (event, f"{event.n} began term {term} with pre-votes from only {', '.join(sorted(supporters))}")
@@ -277,7 +292,8 @@ class LeaderStickiness(Rule):
     """A follower that heard from its leader within the election timeout grants no pre-vote (dissertation §4.2.3).
 
     A response may wait for a disk write, and so predate a heartbeat received in the meantime. Responses for a term that
-    the voter has already reached, or sent after a slow write, are therefore not checked.
+    the voter has already reached, or sent after a slow write, are therefore not checked. An early pre-vote may be
+    granted once the connection to the leader has closed.
     """
 
     name = "leader-stickiness"
@@ -294,6 +310,7 @@ class LeaderStickiness(Rule):
         self._heard: dict[Incarnation, deque[Event]] = {}
         self._role: dict[Incarnation, Event] = {}
         self._slow: dict[Incarnation, list[tuple[float, float]]] = {}
+        self._link_down_until_s: dict[tuple[Incarnation, str], float] = {}
         self._suspects: list[tuple[Event, Event]] = []
 
     def on_disk(self, event: Event) -> None:
@@ -316,6 +333,11 @@ class LeaderStickiness(Rule):
 
     def on_conn(self, event: Event) -> None:
         """Forget a leader that refuses connections. A follower that is unfit to lead does so without a new role."""
+        link = ((event.n, event.inc), event.text("peer"))
+        if event.text("what") in ("closed", "reset"):
+            self._link_down_until_s[link] = inf
+        elif event.text("what") == "opened" and self._link_down_until_s.get(link) == inf:
+            self._link_down_until_s[link] = event.t
         role = self._role.get((event.n, event.inc))
         if event.text("what") == "refused" and role is not None and event.text("peer") == role.text("leader"):
             self._heard.pop((event.n, event.inc), None)
@@ -330,7 +352,10 @@ class LeaderStickiness(Rule):
         if timeout_s <= 0 or role is None or event.number("term") <= role.number("term"):
             return
         self.verdict.checked += 1
+        down_until_s = self._link_down_until_s.get((incarnation, role.text("leader")), -inf)
         for heard in reversed(self._heard.get(incarnation, ())):
+            if event.get("early") is True and heard.t <= down_until_s:
+                return
             age_s = event.t - heard.t
             if age_s > self.MARGIN * timeout_s:
                 return

@@ -39,6 +39,7 @@ from raft.storage.log_store import LogStore
 from raft.storage.segments import Segment
 
 _on_vote_request = Elections.on_vote_request
+_leader_disconnected = Elections.leader_disconnected
 _become_leader = Elections.become_leader
 _on_elected = LeaderLease.on_elected
 _is_valid = LeaderLease.is_valid
@@ -108,6 +109,18 @@ def campaign_without_pre_vote(self: Elections, reason: str = "no leader was hear
     state.reset_election_timer()
     if state.is_voter and not state.disk_is_hung():
         self._campaign(reason, transfer=False)
+
+
+@mutation(
+    "elect-after-reset",
+    replaces="raft.core.election:Elections.leader_disconnected",
+    checker="no-healthy-leader-deposed",
+    lesson="a healthy leader's connections can be reset; only a refused redial shows that it has exited",
+)
+def give_up_leader_at_reset(self: Elections, peer: str) -> None:
+    """Treat the leader as gone as soon as its connections close."""
+    _leader_disconnected(self, peer)
+    self.leader_gone(peer)
 
 
 @mutation(

@@ -170,7 +170,7 @@ class ReplicationLayer:
             deliver=self._deliver,
             serve=self._serve,
             network=host.network,
-            on_peer_down=lambda peer: self.driver.peer_gone(peer),
+            on_peer_down=lambda peer, is_refused: self.driver.peer_down(peer, is_refused),
             requests_max=max(config.links.requests_max, LINKS_REQUESTS_MIN),
             ping_ns=config.links.ping_ms * MS_NS,
             on_rejected=on_rejected,

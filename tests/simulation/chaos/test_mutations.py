@@ -45,6 +45,7 @@ from tools.mutation_score import Detection, MutationScore, markdown, run_until_c
 
 QUICK = (
     "no-pre-vote",
+    "elect-after-reset",
     "vote-by-log-length",
     "commit-earlier-term-by-count",
     "ack-before-sync",

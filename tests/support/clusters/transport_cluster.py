@@ -83,7 +83,7 @@ class Member:
             deliver=lambda sender, message, store: self.heard.append((sender, message)),
             serve=self._serve,
             network=AiohttpNetwork(),
-            on_peer_down=self.gone.append,
+            on_peer_down=lambda peer, is_refused: self.gone.append(peer) if is_refused else None,
             requests_max=4,
         )
         for method in self.routine:

@@ -7,10 +7,12 @@ because timeouts adapt within the first seconds.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import permutations
 from statistics import median
 
 import pytest
 
+from chaos.simulation.mutations import MUTATIONS, resolve_target
 from cluster.errors import SkerryError
 from scheduler.replication.proposals import PROPOSE, ProposeRequest, encode_request
 from testbed.sim.failovers import FailoverCluster, failovers
@@ -40,11 +42,52 @@ def test_healthy_cluster_elects_once_at_any_latency(round_trip_ms: int, minutes:
         assert {replica.replication.driver.core.term for replica in trio.live.values()} == {2}, "nobody even stood"
 
 
-@pytest.mark.parametrize("round_trip_ms", sample([1, 10, 100], in_ci=[10]))
+@pytest.mark.parametrize("round_trip_ms", sample([1, 10, 100], in_ci=[100]))
 def test_killed_leader_is_replaced_quickly_and_writes_resume(round_trip_ms: int) -> None:
     found = failovers(round_trip_ms, range(5))  # about one in seven needs a third round trip
-    assert median([failover.elected_ms for failover in found]) <= ELECTED_MS + round_trip_ms
+    assert median([failover.elected_ms for failover in found]) < min(ELECTED_MS, 10 + 3 * round_trip_ms)
     assert median([failover.acknowledged_ms for failover in found]) <= ROUND_TRIPS * max(round_trip_ms, 2)
+
+
+def _reset_links(trio: FailoverCluster, which: str) -> None:
+    leader = trio.led[-1][1]
+    pairs = list(permutations(trio.live, 2))
+    of_leader = [pair for pair in pairs if leader in pair]
+    follower = next(name for name in trio.live if name != leader)
+    chosen = {"one": [pair for pair in of_leader if follower in pair], "the leader's": of_leader, "all": pairs}[which]
+    for source, target in chosen:
+        assert trio.world.network.reset(source, target)
+
+
+@pytest.mark.parametrize(
+    ("which", "mutation"), [("one", ""), ("the leader's", ""), ("all", ""), ("the leader's", "elect-after-reset")]
+)
+def test_reset_of_links_causes_no_election(which: str, mutation: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    if mutation:
+        monkeypatch.setattr(*resolve_target(MUTATIONS[mutation]), MUTATIONS[mutation].replacement)
+    trio = FailoverCluster(10, seed=1)
+    with trio.world:
+        trio.start()
+        trio.world.run_for(1)
+        for _ in range(3):
+            _reset_links(trio, which)
+            trio.world.run_for(0.5)
+        terms = {replica.replication.driver.core.term for replica in trio.live.values()}
+        assert (terms == {2}) is not bool(mutation)
+
+
+@pytest.mark.parametrize("down_ms", sample([0, 40, 90, 100, 110, 150], in_ci=[100]))
+def test_leader_that_restarts_during_the_redials_is_replaced(down_ms: int) -> None:
+    trio = FailoverCluster(100, seed=down_ms)  # the redials arrive after about 100 ms, so some are refused
+    with trio.world:
+        trio.start()
+        trio.world.run_for(2)
+        leader = trio.led[-1][1]
+        trio.kill(leader)
+        trio.world.run_for(down_ms / 1000)
+        trio.start(leader)
+        trio.world.run_for(1)
+        assert len(trio.led) == 2
 
 
 def test_new_cluster_forms_when_latency_exceeds_the_initial_timeout() -> None:

@@ -115,7 +115,7 @@ def test_peer_is_gone_only_when_no_route_remains():
     async def story(bed: Mesh) -> None:
         leader, _, far = await bed.bridge()
         links, gone = bed.replica(far).replication.links, []
-        links._on_peer_down = gone.append
+        links._on_peer_down = lambda peer, is_refused: gone.append(peer)
         bed.cluster.reset(both_ways([leader], [far]))
         await bed.until(lambda: not links._acceptor.count(leader))
         links._links[leader].absent = True  # as if a firewall rejected connections

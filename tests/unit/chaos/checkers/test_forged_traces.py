@@ -1265,6 +1265,24 @@ def test_follower_may_grant_a_pre_vote_once_its_leader_refuses_connections(is_le
     assert finding(made, "leader-stickiness").ok is is_leader
 
 
+@pytest.mark.parametrize(("is_early", "is_closed"), [(True, True), (True, False), (False, True)])
+def test_follower_may_grant_only_an_early_pre_vote_after_a_reset(is_early: bool, is_closed: bool) -> None:
+    made = full_run()
+    helps_to_depose(made)
+    heard, sent = last(made, "recv", "n1", m="n2/z/1"), last(made, "send", "n1", m="n1/z/2")
+    sent.update(hlc=sent["hlc"] + 1, early=is_early)
+    made.insert("n1", "conn", heard, peer=heard["fr"] if is_closed else "n9", what="reset", why="reset")
+    assert finding(made, "leader-stickiness").ok is (is_early and is_closed)
+
+
+def test_early_pre_votes_do_not_count_without_a_refused_dial() -> None:
+    made = full_run()
+    for line in made.lines("recv"):
+        if line["type"] == "vote-reply" and line["pre"]:
+            line["early"] = True
+    assert finding(made, "no-healthy-leader-deposed").ok is False
+
+
 def test_retry_may_take_effect_after_an_earlier_rejection() -> None:
     made = full_run()
     refused_but_done(made)

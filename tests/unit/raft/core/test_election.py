@@ -2,8 +2,8 @@ from __future__ import annotations
 
 import pytest
 
-from raft.core.events import PeerGone, Persist, RoleChanged, Send, Tick, VoteCast
-from raft.messages import NOOP, TERM_STEP_MAX, Append, AppendReply, HardState, VoteReply, VoteRequest
+from raft.core.events import PeerDisconnected, PeerGone, Persist, RoleChanged, Send, SpaceChanged, Tick, VoteCast
+from raft.messages import NOOP, TERM_STEP_MAX, Append, AppendReply, HardState, Space, VoteReply, VoteRequest
 from tests.support.raft.manual_cluster import ManualCluster, T
 
 
@@ -401,3 +401,110 @@ def test_exit_of_another_follower_starts_no_election() -> None:
     table.elect("n3")
     table.step("n1", PeerGone(table.now, "n2"))
     assert (table["n1"].role, table["n1"].leader) == ("follower", "n3")
+
+
+def _disconnected_from_leader(*followers: str, table: ManualCluster | None = None) -> ManualCluster:
+    """Return a cluster in which these followers have lost their connections to the leader n3."""
+    if table is None:
+        table = ManualCluster()
+        table.elect("n3")
+    table.now += T // 8
+    for name in followers:
+        table.step(name, PeerDisconnected(table.now, "n3"))
+    return table
+
+
+def _views(table: ManualCluster) -> list[tuple[str, str | None, int]]:
+    return [(table[name].role, table[name].leader, table[name].term) for name in ("n1", "n2")]
+
+
+FOLLOWERS = ("n1", "n2")
+UNDISTURBED = [("follower", "n3", 2)] * 2
+
+
+def test_early_pre_vote_raises_no_term_until_the_redial_is_refused() -> None:
+    table = _disconnected_from_leader(*FOLLOWERS)
+    table.settle(FOLLOWERS)
+    assert _views(table) == UNDISTURBED
+    for name in FOLLOWERS:
+        table.step(name, PeerGone(table.now, "n3"))
+    assert _views(table) == [("pre-candidate", None, 2), ("candidate", None, 3)], "n2 needs no further message"
+    table.settle(FOLLOWERS)
+    assert table["n1"].leader == "n2"
+
+
+def test_early_grant_that_arrives_after_the_refusal_counts() -> None:
+    table = _disconnected_from_leader(*FOLLOWERS)
+    table.deliver(lambda sender, to, message: to != "n3")
+    table.step("n2", PeerGone(table.now, "n3"))
+    table.deliver(lambda sender, to, message: to == "n2")
+    assert table["n2"].role == "candidate"
+
+
+def test_early_grant_does_not_count_after_an_election_timeout() -> None:
+    table = _disconnected_from_leader(*FOLLOWERS)
+    table.deliver(lambda sender, to, message: to != "n3")
+    table.tick("n2")
+    table.deliver(lambda sender, to, message: to == "n2")
+    assert (table["n2"].role, table["n2"].term) == ("pre-candidate", 2)
+
+
+def test_message_of_the_leader_ends_an_early_pre_vote() -> None:
+    table = _disconnected_from_leader(*FOLLOWERS)
+    table.settle(FOLLOWERS)
+    table.beat("n3")
+    table.settle()
+    table.step("n2", PeerGone(table.now, "n3"))
+    table.settle(FOLLOWERS)
+    assert [core.term for core in table.cores] == [2, 2, 2]
+
+
+def test_connected_follower_rejects_an_early_pre_vote() -> None:
+    table = _disconnected_from_leader("n2")
+    table.settle(FOLLOWERS)
+    table.step("n2", PeerGone(table.now, "n3"))
+    table.settle(FOLLOWERS)
+    assert [core.term for core in table.cores] == [2, 2, 2]
+
+
+def test_reset_does_not_help_a_partitioned_follower_to_depose_the_leader() -> None:
+    table = _disconnected_from_leader("n1")
+    table.take()
+    table.step("n2", PeerGone(table.now, "n3"))
+    table.settle(FOLLOWERS)
+    assert [core.term for core in table.cores] == [2, 2, 2]
+
+
+def test_early_request_with_a_shorter_log_starts_no_ordinary_pre_vote() -> None:
+    table = ManualCluster()
+    table.elect("n3")
+    table.propose("n3", b"only n2 gets this")
+    table.settle(["n2", "n3"])
+    _disconnected_from_leader(*FOLLOWERS, table=table).settle(FOLLOWERS)
+    table.tick("n2", table.now)
+    assert _views(table) == UNDISTURBED
+
+
+@pytest.mark.parametrize("is_refused", [True, False])
+def test_voter_defers_its_vote_until_its_own_redial_is_refused_or_it_times_out(is_refused: bool) -> None:
+    table = _disconnected_from_leader(*FOLLOWERS)
+    table.settle(FOLLOWERS)
+    table.step("n2", PeerGone(table.now, "n3"))
+    table.settle(FOLLOWERS)
+    assert _views(table) == [("follower", "n3", 2), ("candidate", None, 3)]
+    if is_refused:
+        table.step("n1", PeerGone(table.now, "n3"))
+    else:
+        table.tick("n1")
+    table.settle(FOLLOWERS)
+    assert _views(table) == [("follower", "n2", 3), ("leader", "n2", 3)]
+
+
+def test_early_pre_vote_is_repeated_for_a_voter_that_noticed_late() -> None:
+    table = _disconnected_from_leader("n2")
+    table.settle(FOLLOWERS)
+    table.step("n1", SpaceChanged(table.now, Space.LOW))  # so n1 does not campaign itself
+    for name in FOLLOWERS:
+        table.step(name, PeerGone(table.now, "n3"))
+    table.settle(FOLLOWERS)
+    assert table["n1"].leader == "n2"
