@@ -461,6 +461,7 @@ def metrics_page() -> Iterator[str]:
         gc_pauses=Durations(),
         node="n1",
         driver=MagicMock(leader="n1", counters=Counters()),
+        condition=stub,
         state=state,
         sessions=stub,
         proposals=stub,

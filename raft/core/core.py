@@ -459,20 +459,13 @@ class Core:
         return self._state.lag_timer.is_stuck
 
     @property
-    def makes_progress(self) -> bool:
-        """Whether this replica stores and applies what it knows to be committed, and could store more."""
-        return self.can_append and self.lag is Lag.NONE
-
-    @property
     def replicating_followers(self) -> list[str]:
-        """On a leader, the sorted ids of the followers that follow its log and report that they make progress."""
+        """On a leader, the sorted ids of the followers that follow its log, and whose `progress` is current."""
         state = self._state
         return [
             peer
             for peer, progress in sorted(state.progress.items())
             if progress.state is ProgressState.REPLICATE
-            and progress.lag is Lag.NONE
-            and progress.space is not Space.NONE
             # A follower whose disk hangs while it writes a vote sends nothing, so its last report is out of date.
             and state.now_ns - progress.heard_ns < state.lag_limit_ns
         ]

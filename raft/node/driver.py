@@ -11,8 +11,6 @@ import asyncio
 from collections.abc import Callable
 from typing import Any, Protocol
 
-from msgspec.structs import replace
-
 from cluster.constant_functions import always_zero
 from cluster.errors import SkerryError, StoreError
 from cluster.protocols import Clock, File, Rng
@@ -207,9 +205,9 @@ class Driver:
         return self._node.applier.index
 
     @property
-    def replicating_followers(self) -> list[str]:
-        """On a leader, the sorted ids of the followers that follow its log and make progress."""
-        return self._node.core.replicating_followers
+    def is_probe_overdue(self) -> bool:
+        """Whether the disk hangs, according to the `DiskProbe` of an idle replica."""
+        return self._disk_probe.is_overdue
 
     @property
     def stalled_s(self) -> float:
@@ -223,8 +221,7 @@ class Driver:
 
     def status(self) -> DriverStatus:
         """Return this replica's status, including follower progress if it is the leader."""
-        status = status_of(self._node.core, self._node.applier.index)
-        return replace(status, can_append=False) if self._disk_probe.is_overdue else status
+        return status_of(self._node.core, self._node.applier.index)
 
     def receive(self, sender: str, message: Message, store: str) -> None:
         """Handle a peer's message, or drop it if the inbox is full. `store` comes from the peer's handshake.

@@ -339,8 +339,6 @@ class DriverStatus(Struct, frozen=True):
     cluster_id: str
     voters: tuple[str, ...]
     outgoing: tuple[str, ...]
-    disk_full: bool
-    can_append: bool
     election_timeout_ms: int
 
 
@@ -364,7 +362,5 @@ def status_of(core: Core, applied_index: int) -> DriverStatus:
         cluster_id=configuration.cluster_id if configuration else "",
         voters=tuple(sorted(configuration.voters)) if configuration else (),
         outgoing=tuple(sorted(configuration.outgoing)) if configuration else (),
-        disk_full=core.space is not Space.OK,
-        can_append=core.can_append,
         election_timeout_ms=core.timeout_ns // 1_000_000,
     )

@@ -19,6 +19,7 @@ from cluster.net.topology import PeerRoute
 from raft.core.quorum import majority
 from raft.messages import Lag
 from raft.node.telemetry import LEARNER, ConsistencyStatus
+from scheduler.replication.condition import Duty, ReplicaCondition
 from scheduler.replication.proposals import Peers, decode_rpc
 
 STATUS_RPC = "row"
@@ -84,9 +85,17 @@ class ReplicaStatus(Struct, frozen=True, array_like=True):
     """The replica uses TLS, but cannot sign certificates."""
 
     @property
-    def makes_progress(self) -> bool:
-        """Whether the replica stores and applies what it knows to be committed, and could store more."""
-        return self.can_append and self.lag is Lag.NONE
+    def condition(self) -> ReplicaCondition:
+        """The part of its condition that the replica reports. It does not cover the duties for agents and forks."""
+        return ReplicaCondition(
+            is_log_blocked=not self.can_append,
+            lag=self.lag,
+            applied_index=self.applied_index,
+            commit_index=self.commit_index,
+            consistency=self.consistency,
+            leader=self.leader,
+            reaches_leader=self.reaches_leader,
+        )
 
 
 class QuorumHealth(Struct, frozen=True):
@@ -190,7 +199,7 @@ def quorum_health(rows: Sequence[ReplicaStatus]) -> QuorumHealth:
 
     The cluster is available if a replica reports that it leads the highest known term, and a majority of the voters
     follow it and store its entries. During joint consensus this must hold for both voter sets. Only the voters that
-    make progress count towards `survives`.
+    could take over count towards `survives`.
     """
     reachable = [row for row in rows if row.role != UNREACHABLE]
     term = max((row.term for row in reachable), default=0)
@@ -220,12 +229,11 @@ def quorum_health(rows: Sequence[ReplicaStatus]) -> QuorumHealth:
         return unavailable(
             f"{', '.join(stuck)} cannot append to the log (the disk is full or hangs): writes are halted"
         )
-    behind = [row.id for row in reachable if row.id in appending and row.lag is Lag.LOG]
+    behind = [row.id for row in reachable if row.id in appending and not row.condition.permits(Duty.COMMIT)]
     if _spare_voters(voter_sets, [replica for replica in appending if replica not in behind]) < 0:
         return unavailable(f"{', '.join(behind)} must catch up with the log first: writes are halted")
 
-    # A voter that stores entries without applying them helps to commit, but could not take over.
-    working = [row.id for row in reachable if row.id in following and row.makes_progress and row.reaches_leader]
+    working = [row.id for row in reachable if row.id in following and row.condition.permits(Duty.TAKE_OVER)]
     survives = max(0, _spare_voters(voter_sets, working))
 
     # Counting voters overstates the tolerance if the remaining ones could not reach each other.

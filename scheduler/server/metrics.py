@@ -19,6 +19,7 @@ from scheduler.engine.rules.gpus import WHOLE, FragmentationModel, sum_devices
 from scheduler.engine.usage import fragmented, stranded_shares, utilisation
 from scheduler.fsm import FSM
 from scheduler.model.resources import GPU
+from scheduler.replication.condition import ReplicaCondition
 from scheduler.replication.overload import SubmissionLimiter
 from scheduler.replication.proposals import Proposals
 from scheduler.replication.timestamps import CommitClock
@@ -34,6 +35,7 @@ def add_metrics(
     *,
     node: str,
     driver: Driver,
+    condition: Callable[[], ReplicaCondition],
     state: FSM,
     sessions: SessionRegistry,
     proposals: Proposals,
@@ -60,11 +62,11 @@ def add_metrics(
     metrics.read(
         "state_consistency",
         "Result of the state consistency check (1 for the current status)",
-        lambda: [((status.value,), float(driver.consistency is status)) for status in ConsistencyStatus],
+        lambda: [((status.value,), float(condition().consistency == status)) for status in ConsistencyStatus],
         labels=("status",),
     )
-    read("disk_full", "1 while the disk is full", lambda: driver.status().disk_full)
-    read("can_append", "0 while the disk is too full for the log, or hangs", lambda: driver.core.can_append)
+    read("disk_full", "1 while the disk is full", lambda: condition().is_disk_full)
+    read("can_append", "0 while the disk is too full for the log, or hangs", lambda: condition().can_append)
     read("log_damaged", "1 if the log was corrupt at the start, or its last record incomplete", lambda: log_damaged)
     read(
         "clock_error_seconds",

@@ -16,7 +16,6 @@ from msgspec.structs import replace
 
 from cluster.http.server import Call
 from cluster.identity.tls import CA_KEY
-from raft.messages import Lag
 from raft.node.telemetry import LEARNER, ConsistencyStatus
 from scheduler.api.common import Limit, ListQuery, Services, read_page, session_holders
 from scheduler.api.endpoints.failing_jobs import survey_jobs
@@ -27,6 +26,7 @@ from scheduler.explain.placement import quarantine_reason
 from scheduler.model.responses.nodes import NodeSummary
 from scheduler.model.responses.status import Health, NodeCounts, ReadinessResponse, ReplicaSummary, StatusResponse
 from scheduler.model.types import DISK_PRESSURE, NodeState, TaintEffect
+from scheduler.replication.condition import Duty
 from scheduler.replication.health import UNREACHABLE, QuorumHealth, ReplicaStatus, disconnected_pairs, quorum_health
 from scheduler.state import ClusterState
 from scheduler.state.tables.nodes import Registration
@@ -175,8 +175,8 @@ def replica_alerts(rows: Sequence[ReplicaStatus], quorum: QuorumHealth) -> Itera
             yield f"replica {row.id}: not following the leader {quorum.leader}"
         elif quorum.available and not row.reaches_leader:
             yield f"replica {row.id}: cannot reach the leader {quorum.leader}"
-        elif row.can_append and not row.makes_progress:  # the replica reports a full or hung disk itself
-            yield f"replica {row.id}: {_describe_lag(row)}"
+        elif row.can_append and (lag := row.condition.obstacle(Duty.OWN_SHARD)):  # it reports a bad disk itself
+            yield f"replica {row.id}: {lag.removeprefix('is ')}"
     yield from dict.fromkeys(line for row in rows for line in row.alert.splitlines())
 
 
@@ -222,7 +222,7 @@ def _unknown_volume_warnings(state: ClusterState) -> list[str]:
 
 
 def _row(row: ReplicaStatus) -> ReplicaSummary:
-    is_lagging = row.consistency == ConsistencyStatus.OK and not row.makes_progress
+    is_lagging = row.consistency == ConsistencyStatus.OK and not row.condition.permits(Duty.OWN_SHARD)
     return ReplicaSummary(
         id=row.id,
         role=row.role,
@@ -242,22 +242,5 @@ def _row(row: ReplicaStatus) -> ReplicaSummary:
 
 def not_ready_reason(row: ReplicaStatus) -> str:
     """Return why a replica is not ready, or "" if it is."""
-    if row.leader is None:
-        return f"{row.id} knows no leader"
-    if row.consistency == ConsistencyStatus.DIVERGED:
-        return f"the state of {row.id} diverged and is being restored from a snapshot"
-    if not row.makes_progress:
-        return f"{row.id} is {_describe_lag(row)}"
-    if row.applied_index == 0:
-        return f"{row.id} has applied nothing yet"
-    if not row.reaches_leader:
-        return f"{row.id} cannot reach the leader {row.leader}"
-    return ""
-
-
-def _describe_lag(row: ReplicaStatus) -> str:
-    if not row.can_append:
-        return "unable to append to its log (the disk is full or hangs)"
-    if row.lag is Lag.LOG:
-        return "catching up, and has not stored all committed entries (if this lasts, check its disk and links)"
-    return f"catching up, and has applied {row.applied_index} of {row.commit_index} committed entries"
+    obstacle = row.condition.obstacle(Duty.BE_READY)
+    return obstacle and f"{row.id} {obstacle}"

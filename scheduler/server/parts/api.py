@@ -171,6 +171,7 @@ class ClientApi:
             metrics,
             node=context.node,
             driver=replication.driver,
+            condition=replication.condition,
             state=context.state,
             sessions=sessions.regular,
             proposals=replication.proposals,

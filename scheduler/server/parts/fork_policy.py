@@ -2,49 +2,36 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 from raft.messages import Entry
 from scheduler.provisional.service import QUORUM_TIMEOUT_S, Membership
+from scheduler.replication.condition import Duty
 from scheduler.server.parts.context import ReplicaContext
 from scheduler.server.parts.replication import ReplicationLayer
 
 
 class ForkPolicy:
-    """Answer the questions of `ProvisionalService`, which knows neither the Raft driver nor the membership.
+    """Answer the questions of `ProvisionalService`, which knows neither the Raft driver nor the membership."""
 
-    Args:
-        has_diverged: Returns whether the consistency check distrusts the local state.
-    """
-
-    def __init__(
-        self, context: ReplicaContext, replication: ReplicationLayer, *, has_diverged: Callable[[], bool]
-    ) -> None:
+    def __init__(self, context: ReplicaContext, replication: ReplicationLayer) -> None:
         self._context = context
         self._replication = replication
         self._roster = replication.roster
         self._driver = replication.driver
-        self._has_diverged = has_diverged
         self._last_index_at_start = self._driver.core.log.last_index
 
     def may_fork(self) -> bool:
         """Return whether the state is sound and has every entry that this replica knows to be committed.
 
-        Read barriers also fail while a snapshot is loaded or the log is replayed. A fork of the old state would revive
-        stopped jobs and revoked credentials. Applying needs no quorum, so this only delays a fork.
+        Read barriers also fail while a snapshot is loaded or the log is replayed, although there is a quorum.
         """
-        if self._replication.revert_guard.is_halted():
+        if not self._replication.condition().permits(Duty.FORK):
             return False
         if self.membership().is_being_removed:
             return False  # it could never merge the edits that it acknowledged
-        if self._driver.core.is_writing_term and self._driver.leader is not None:
-            return False  # its own disk keeps it from asking the leader, and would not take the fork's journal either
         # The commit index stays low while a snapshot or the missing entries are still being received. The leader's
         # heartbeats would be no proof of a quorum, because they also arrive in a one-way partition.
         # On a slow network, a read round outlasts the search for a quorum, and its confirmation is that much older.
-        if self._driver.is_behind_quorum(within_s=QUORUM_TIMEOUT_S + 2 * self._replication.slack_s()):
-            return False
-        return not self._has_diverged() and self._driver.applied_index >= self._driver.core.commit_index
+        return not self._driver.is_behind_quorum(within_s=QUORUM_TIMEOUT_S + 2 * self._replication.slack_s())
 
     def membership(self) -> Membership:
         """Return this replica's place in the cluster. The origin, ``replica/store``, marks the fork's work."""

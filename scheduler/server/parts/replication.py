@@ -13,12 +13,13 @@ from cluster.http.tenants import Tenants
 from raft.core.events import Role
 from raft.core.lag import LAG_NS
 from raft.core.state import CoreConfig
-from raft.messages import Message
+from raft.messages import Message, Space
 from raft.node.driver import Driver
 from raft.transport.transport import LinkIdentity, PeerTransport
 from scheduler.leases.table import MS_NS
 from scheduler.model.commands import VERSION, Command
 from scheduler.replication.blindness import BlindnessDetector
+from scheduler.replication.condition import Duty, ReplicaCondition
 from scheduler.replication.distant_leader import ASK_TIMEOUT_S, quorum_round_trip_s, replace_distant_leader
 from scheduler.replication.events import EventBroker
 from scheduler.replication.proposals import PROPOSE, Proposals
@@ -212,9 +213,26 @@ class ReplicationLayer:
         """Return the peers whose links are healthy in both directions."""
         return self.links.responsive_peers(LINK_HEALTHY_NS)
 
-    def reaches_leader(self) -> bool:
-        """Return whether this replica leads, or has a link with the leader over which it can serve reads."""
-        return self.leader() == self._context.node or self.read_probe.link_serves_reads()
+    def condition(self) -> ReplicaCondition:
+        """Return this replica's condition. It looks at every peer's link, so do not call it for each request."""
+        driver, core = self.driver, self.driver.core
+        is_leader = core.role is Role.LEADER
+        return ReplicaCondition(
+            is_disk_full=core.space is not Space.OK,
+            is_log_blocked=not core.can_append,
+            is_probe_overdue=driver.is_probe_overdue,
+            is_writing_term=core.is_writing_term,
+            lag=core.lag,
+            is_catching_up=core.catching_up,
+            is_stuck=core.is_stuck,
+            applied_index=driver.applied_index,
+            commit_index=core.commit_index,
+            consistency=driver.consistency.value,
+            is_reverted=self.revert_guard.is_halted(),
+            leader=core.leader,
+            is_leader=is_leader,
+            reaches_leader=is_leader or self.read_probe.link_serves_reads(),
+        )
 
     def _leader_round_trip_s(self) -> float | None:
         """Return the round trip to the leader, or None if the link is unhealthy or too slow for any timeout."""
@@ -228,7 +246,17 @@ class ReplicationLayer:
         """Return the linked peers to which this leader replicates normally, and that make progress."""
         # Over a very slow link, a replica learns of commits too late to notice that it is behind.
         linked = [peer for peer in self.healthy_peers() if self.links.round_trip_s(peer) < LAG_NS / 1e9]
-        return [peer for peer in self.driver.replicating_followers if peer in linked]
+        return [peer for peer in self._followers_fit_for(Duty.OWN_SHARD) if peer in linked]
+
+    def _followers_fit_for(self, duty: Duty) -> list[str]:
+        """On a leader, return the sorted followers that follow its log, and whose reports permit the duty."""
+        core = self.driver.core
+        reports = {peer: core.progress[peer] for peer in core.replicating_followers}
+        return [
+            peer
+            for peer, report in reports.items()
+            if ReplicaCondition(is_log_blocked=report.space is Space.NONE, lag=report.lag).permits(duty)
+        ]
 
     def slack_s(self) -> float:
         """Return the time to add to a request's timeout for network latency. It rounds to 0 on a fast network."""
@@ -268,7 +296,7 @@ class ReplicationLayer:
 
     async def _successor_round_trips_s(self) -> dict[str, float]:
         responses, _ = await self._round_trips.ask_all(None)
-        return {peer: responses[peer] for peer in self.driver.replicating_followers if peer in responses}
+        return {peer: responses[peer] for peer in self._followers_fit_for(Duty.TAKE_OVER) if peer in responses}
 
     def _member_versions(self) -> dict[str, int | None]:
         """Return the command version of each other replica, or None for a member that is disconnected."""

@@ -17,6 +17,7 @@ from scheduler.controllers.shards import ShardController
 from scheduler.controllers.waits import WaitTracer
 from scheduler.controllers.worker import SchedulingService
 from scheduler.leases.renewals import Grant, Renewal
+from scheduler.replication.condition import Duty
 from scheduler.replication.presence import PRESENCE_RPC, RELAY_RPC, NodePresence
 from scheduler.server.parts.context import ReplicaContext
 from scheduler.server.parts.leases import Leases
@@ -79,7 +80,7 @@ class Scheduling:
             wall_ms=context.wall_ms,
             log=context.log,
             shard_owners_max=context.config.cluster.shard_owners_max,
-            makes_progress=lambda: replication.driver.core.makes_progress,
+            makes_progress=lambda: replication.condition().permits(Duty.OWN_SHARD),
         )
         shared: dict[str, Any] = {
             "consensus": replication.driver,

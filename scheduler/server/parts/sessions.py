@@ -8,13 +8,13 @@ from functools import partial
 
 from cluster.config.settings import Config
 from cluster.errors import SkerryError
-from raft.messages import Lag
 from scheduler.api.routes import problem
 from scheduler.model.agent_protocol import PROVISIONAL_REFUSAL
 from scheduler.model.networking.network import ClusterNetwork
 from scheduler.provisional.catalog import ForkFeed
 from scheduler.provisional.journal import Journal
 from scheduler.provisional.service import ProvisionalService
+from scheduler.replication.condition import Duty
 from scheduler.replication.consistency import ConsistencyGuard
 from scheduler.replication.proposals import Proposer
 from scheduler.server.parts.context import ReplicaContext
@@ -70,7 +70,7 @@ class AgentSessions:
     ) -> None:
         self._context = context
         self._replication = replication
-        fork_policy = ForkPolicy(context, replication, has_diverged=lambda: bool(self.consistency_guard.alert))
+        fork_policy = ForkPolicy(context, replication)
         self._add_provisional(fork_policy)
         self.redirector = Redirector(
             sessions=lambda: self.regular.by_node(),
@@ -80,8 +80,8 @@ class AgentSessions:
             share=self._session_share,
             address_of=lambda owner: replication.roster.addresses().get(owner, ""),
             now_s=context.now_s,
-            is_left_behind=self._is_left_behind,
-            is_stuck=lambda: replication.driver.core.is_stuck,
+            is_left_behind=lambda: not replication.condition().permits(Duty.KEEP_AGENTS),
+            is_stuck=lambda: replication.condition().is_stuck,
             disconnected=lambda: len(absent()) - len(context.state.store.nodes.lost),
             admitting=self._admitting,
         )
@@ -230,27 +230,8 @@ class AgentSessions:
             self.consistency_guard.check()  # sessions end gradually, and a push may already have passed its barrier
 
     def _is_catching_up(self) -> bool:
-        """Return whether agents should try another replica, because this one is far behind a leader.
-
-        Without a leader they are let in, because the handshake tells them whether to open a provisional session.
-        """
-        return (
-            (self._replication.driver.core.catching_up or self._is_left_behind())
-            and self._replication.leader() is not None
-            and not self.fork_service.is_active
-        )
-
-    def _is_left_behind(self) -> bool:
-        """Return whether agents must leave, because this replica makes no progress and the cluster does.
-
-        Agents need some replica to renew their leases. So they stay with the leader, and with a replica that lacks no
-        committed entry, as when every disk is full.
-
-        An agent that reaches no other replica must leave too. This one cannot tell it of stops and placements, and a
-        renewed lease would keep the cluster from replacing its allocations.
-        """
-        follows_leader = self._replication.leader() not in (None, self._context.node)
-        return follows_leader and self._replication.driver.core.lag is not Lag.NONE
+        """Return whether agents should try another replica. With an active fork, the handshake must tell them of it."""
+        return not self.fork_service.is_active and not self._replication.condition().permits(Duty.ADMIT_AGENTS)
 
     async def _switch_sessions(self) -> None:
         if self.fork_service.is_active:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from cluster.identity.enrolment import Renewer
 from raft.node.telemetry import DriverStatus, describe_slow_disks
+from scheduler.replication.condition import ReplicaCondition
 from scheduler.replication.consistency import StateDigester
 from scheduler.replication.health import STATUS_RPC, ClusterHealth, ReplicaStatus
 from scheduler.server.parts.context import ReplicaContext
@@ -57,7 +58,7 @@ class StatusReporter:
 
     def _status(self) -> ReplicaStatus:
         context, replication, sessions = self._context, self._replication, self._sessions
-        status = replication.driver.status()
+        status, condition = replication.driver.status(), replication.condition()
         # Until a leader has brought this replica up to date, what it lost may be missing from the cluster.
         self._is_repaired = self._is_repaired or (
             status.leader is not None and status.applied_index > context.last_index_at_start
@@ -73,7 +74,7 @@ class StatusReporter:
             sessions.consistency_guard.alert,
             self._node_leases.alert,
             *self._node_leases.duplicate_alerts(),
-            _disk_alert(status),
+            _disk_alert(context.node, condition),
             sessions.fork_service.alert,
             context.commit_clock.alert or self._skew_alert(),
             context.audit_log.alert,
@@ -88,19 +89,19 @@ class StatusReporter:
             applied_index=status.applied_index,
             alert="\n".join(alert for alert in alerts if alert),
             voter_sets=_voter_sets(status),
-            consistency=replication.driver.consistency.value,
+            consistency=condition.consistency,
             election_timeout_ms=status.election_timeout_ms,
             version=context.host.version,
             warning="\n".join(warning for warning in warnings if warning),
-            is_reverted=replication.revert_guard.is_halted(),
+            is_reverted=condition.is_reverted,
             topology=context.config.links.topology,
             routes=replication.links.routes(),
             clock_error_us=context.commit_clock.error_us,
             redirected=sessions.redirector.reconnecting(),
             provisional_sessions=tuple(sessions.provisional.by_node()),
-            can_append=status.can_append,
-            lag=replication.driver.core.lag,
-            reaches_leader=replication.reaches_leader(),
+            can_append=condition.can_append,
+            lag=condition.lag,
+            reaches_leader=condition.reaches_leader,
             lacks_ca_key=context.credentials is not None and context.credentials.authority is None,
         )
 
@@ -109,11 +110,11 @@ class StatusReporter:
         return problem and f"the clock of replica {self._context.node} {problem}; it uses their time"
 
 
-def _disk_alert(status: DriverStatus) -> str:
-    disk = f"the disk of replica {status.id}"
-    if status.can_append:
-        return f"{disk} is full" if status.disk_full else ""
-    return f"{disk} {'is full' if status.disk_full else 'hangs'}, and it cannot append to its log"
+def _disk_alert(node: str, condition: ReplicaCondition) -> str:
+    disk = f"the disk of replica {node}"
+    if condition.can_append:
+        return f"{disk} is full" if condition.is_disk_full else ""
+    return f"{disk} {'is full' if condition.is_disk_full else 'hangs'}, and it cannot append to its log"
 
 
 def _voter_sets(status: DriverStatus) -> tuple[tuple[str, ...], ...]:

@@ -225,15 +225,17 @@ def test_shared_stall_changes_neither_the_leader_nor_the_owners(bench: Bench, st
 
 @pytest.mark.parametrize("name", ["n1", "n3"])
 def test_hung_disk_of_an_idle_cluster_shows_in_the_status(bench: Bench, name: str) -> None:
-    index = bench.replicas["n1"].state.index
+    index, metrics = bench.replicas["n1"].state.index, bench.replicas[name].api.metrics
     heal = hang_disk(bench, name)
     bench.world.run_for(NOTICED_S)
     status = bench.status()
     assert (status["health"], status["survives"]) == ("degraded", 0)
     assert not bench.is_ready(name)
+    assert b"\nskerry_can_append 0" in metrics.render()
 
     heal()
     bench.world.run_for(1)
+    assert b"\nskerry_can_append 1" in metrics.render()
     assert bench.status()["summary"].startswith("healthy; survives 1")
     assert bench.replicas["n1"].state.index == index
 

@@ -401,7 +401,7 @@ class TranscriptEnv:
     def do_lag(self, name: str) -> None:
         """`lag n1`: print whether n1 stores and applies committed entries in time."""
         core = self._core(name)
-        self._print(f"{name} makes progress" if core.makes_progress else f"{name} lags: {core.lag.name.lower()}")
+        self._print(f"{name} makes progress" if not core.lag else f"{name} lags: {core.lag.name.lower()}")
 
     def do_configuration(self, name: str) -> None:
         """`configuration n1`: print n1's active configuration."""

@@ -10,7 +10,7 @@ import pytest
 from cluster.errors import NoQuorum, OutcomeUnknown, SkerryError, StoreError
 from raft.core.events import Role, RoleChanged
 from raft.errors import DiskFull, NoSuccessor, NotLeader, ProposalDropped
-from raft.messages import Append, AppendReply
+from raft.messages import Append, AppendReply, Space
 from testbed.polling import eventually
 from tests.support.raft.driver_cluster import DriverCluster
 
@@ -274,7 +274,7 @@ async def test_power_cuts_under_load_lose_nothing_acknowledged() -> None:
 
 async def test_a_full_disk_refuses_proposals_and_keeps_voting() -> None:
     def none_can_append() -> bool:
-        return not any(one.driver.status().can_append for one in cluster.replicas.values())
+        return not any(one.driver.core.can_append for one in cluster.replicas.values())
 
     async with DriverCluster(capacity_bytes=300_000) as cluster:
         leader = await cluster.leader()
@@ -288,7 +288,7 @@ async def test_a_full_disk_refuses_proposals_and_keeps_voting() -> None:
         with pytest.raises(DiskFull) as caught:
             await leader.driver.propose(b"x", timeout_s=5)
         assert caught.value.hint
-        assert leader.driver.status().disk_full
+        assert leader.driver.core.space is not Space.OK
         cluster.isolate(leader.name)
         new = await cluster.leader(among=[name for name in cluster.names if name != leader.name])
         cluster.heal()
@@ -308,10 +308,10 @@ async def test_write_that_needs_a_larger_segment_waits_for_space() -> None:
         await cluster.until(lambda: not poor.store.needs_spare, "a spare segment")
         poor.disk.disk.capacity_bytes = sum(poor.disk.open(name).size() for name in poor.disk.names())
         outcome = await leader.driver.propose(bytes(400_000), timeout_s=5)
-        await cluster.until(lambda: not poor.driver.status().can_append, "the write to wait")
+        await cluster.until(lambda: not poor.driver.core.can_append, "the write to wait")
         poor.disk.disk.capacity_bytes = None
         await cluster.until(lambda: poor.driver.core.durable_index >= outcome.index, "the write")
-        assert poor.driver.status().can_append
+        assert poor.driver.core.can_append
 
 
 async def test_a_follower_with_a_full_disk_stays_and_catches_up_later() -> None:

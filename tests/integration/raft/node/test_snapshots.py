@@ -154,14 +154,14 @@ async def test_follower_stores_entries_but_gets_no_work_while_it_loads_a_snapsho
         await cluster.until(lambda: progress.match == leader.driver.core.last_index, "its acknowledgement")
         assert back.driver.core.catching_up
         assert not back.machine.commands
-        assert back.name not in leader.driver.replicating_followers
+        assert progress.lag
         with pytest.raises(NoSuccessor):
             await leader.driver.transfer_leadership(back.name)
         waiting = asyncio.ensure_future(back.driver.wait_applied(back.driver.core.commit_index, timeout_s=15))
         back.machine.load_gate.set()
         await waiting
         await cluster.until(lambda: back.machine.commands == data, "the follower")
-        await cluster.until(lambda: back.name in leader.driver.replicating_followers, "its report")
+        await cluster.until(lambda: not progress.lag, "its report")
 
 
 async def test_snapshot_that_arrives_while_another_is_loading_supersedes_it() -> None:
