@@ -15,7 +15,7 @@ import pytest
 from chaos.simulation.mutations import MUTATIONS, resolve_target
 from cluster.errors import SkerryError
 from scheduler.replication.proposals import PROPOSE, ProposeRequest, encode_request
-from testbed.sim.failovers import FailoverCluster, failovers
+from testbed.sim.failovers import PAUSE_S, FailoverCluster, failovers
 from testbed.sim.settings import quiet
 from tests.support.budget import sample
 
@@ -46,7 +46,8 @@ def test_healthy_cluster_elects_once_at_any_latency(round_trip_ms: int, minutes:
 def test_killed_leader_is_replaced_quickly_and_writes_resume(round_trip_ms: int) -> None:
     found = failovers(round_trip_ms, range(5))  # about one in seven needs a third round trip
     assert median([failover.elected_ms for failover in found]) < min(ELECTED_MS, 10 + 3 * round_trip_ms)
-    assert median([failover.acknowledged_ms for failover in found]) <= ROUND_TRIPS * max(round_trip_ms, 2)
+    acknowledged_ms_max = max(ROUND_TRIPS * round_trip_ms, 1000 * PAUSE_S)  # the clients may all be pausing
+    assert median([failover.acknowledged_ms for failover in found]) <= acknowledged_ms_max
 
 
 def _reset_links(trio: FailoverCluster, which: str) -> None:
