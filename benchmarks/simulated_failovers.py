@@ -8,7 +8,7 @@ measures the protocol and its timeouts: disk writes take 0.1 to 2 ms and computa
 from __future__ import annotations
 
 from pathlib import Path
-from statistics import median, quantiles
+from statistics import median
 
 import click
 
@@ -34,11 +34,7 @@ def row(round_trip_ms: int, how: str, found: list[Failover]) -> str:
     """One line of the table."""
     elected = [failover.elected_ms for failover in found]
     acknowledged = [failover.acknowledged_ms for failover in found]
-    late = quantiles(elected, n=20, method="inclusive")[-1]
-    return (
-        f"| {round_trip_ms} ms | {how} | {median(elected):.0f} | {late:.0f} | {max(elected):.0f} "
-        f"| {median(acknowledged):.0f} | {max(acknowledged):.0f} |"
-    )
+    return f"| {round_trip_ms} ms | {how} | {median(elected):.0f} | {max(elected):.0f} | {median(acknowledged):.0f} |"
 
 
 @click.command()
@@ -51,8 +47,8 @@ def row(round_trip_ms: int, how: str, found: list[Failover]) -> str:
 def main(seeds: int, docs: Path | None) -> None:
     """Measure SEEDS failovers for each case, then count the elections of undisturbed clusters."""
     lines = [
-        "| round trip | leader | elected, median ms | p95 | worst | next write, median ms | worst |",
-        "| --- | --- | ---: | ---: | ---: | ---: | ---: |",
+        "| round trip | leader | elected, median ms | worst | then a write |",
+        "| --- | --- | ---: | ---: | ---: |",
     ]
     with quiet():
         for power, how in ((False, "killed"), (True, "power lost")):
