@@ -242,6 +242,16 @@ def openb(nodes: Path, pods: Path, policy: str, seeds: int, output: str) -> int:
     return 0
 
 
+@bench.command("gpu-packing")
+@traces_option
+@output_option
+def gpu_packing(traces: Path, output: str) -> int:
+    """Compare the placement profiles with published results, on five task lists of the openb trace."""
+    from benchmarks.policies.openb import compare
+
+    return _compare({"packing": compare}, traces, output)
+
+
 @bench.command()
 @click.option("--day", type=click.Path(path_type=Path), required=True, help="A PlanetLab day: vm,t0,t1,...")
 @output_option

@@ -1,18 +1,17 @@
 """Measure leader failover in virtual time, on networks with round trips of 1, 10 and 100 ms.
 
-``python -m benchmarks.simulated_failovers [SEEDS] [--docs FILE]`` makes the table in docs/component-benchmarks.md. It
+``python -m benchmarks.simulated_failovers [SEEDS]`` makes the table in docs/component-benchmarks.md. It
 measures the protocol and its timeouts: disk writes take 0.1 to 2 ms and computation takes no time.
 `python -m benchmarks raft` measures real processes.
 """
 
 from __future__ import annotations
 
-from pathlib import Path
+import sys
 from statistics import median
 
 import click
 
-from testbed.doc_tables import rewrite_table
 from testbed.sim.failovers import Failover, FailoverCluster, failovers
 from testbed.sim.settings import quiet
 
@@ -39,12 +38,7 @@ def row(round_trip_ms: int, how: str, found: list[Failover]) -> str:
 
 @click.command()
 @click.argument("seeds", type=click.IntRange(2), default=100)
-@click.option(
-    "--docs",
-    type=click.Path(path_type=Path, exists=True, dir_okay=False, writable=True),
-    help="Rewrite the generated table of this document.",
-)
-def main(seeds: int, docs: Path | None) -> None:
+def main(seeds: int) -> None:
     """Measure SEEDS failovers for each case, then count the elections of undisturbed clusters."""
     lines = [
         "| round trip | leader | elected, median ms | worst | then a write |",
@@ -54,13 +48,10 @@ def main(seeds: int, docs: Path | None) -> None:
         for power, how in ((False, "killed"), (True, "power lost")):
             for round_trip_ms in ROUND_TRIPS_MS:
                 lines.append(row(round_trip_ms, how, failovers(round_trip_ms, range(seeds), power=power)))
-        table = "\n".join(lines)
-        print(table, flush=True)
-        if docs is not None:
-            rewrite_table(docs, "bench failovers", table)
+        print("\n".join(lines), flush=True)
         for round_trip_ms in ROUND_TRIPS_MS:
             counts = [elections(round_trip_ms, seed) for seed in range(QUIET_SEEDS)]
-            print(f"{round_trip_ms} ms: elections in {MINUTES} minutes: {counts}", flush=True)
+            print(f"{round_trip_ms} ms: elections in {MINUTES} minutes: {counts}", file=sys.stderr)
 
 
 if __name__ == "__main__":

@@ -78,6 +78,8 @@ TABLES: Final = (
     _part("rebalance", "departures", 2, "planetlab"),
     _part("rebalance", "defragment", 1),
     _replay("forecast", 2, "nyc_taxi", "azure_cpu"),
+    _replay("gpu-packing", 10, "openb"),
+    Table("failovers", "benchmarks.simulated_failovers 20", 3, is_timed=False),
     _replay("deadlines", 3, "swf_nasa", page="guides/deadlines.md"),
     _replay("warm-pool", 1, "azure_llm", page="guides/functions.md"),
     _part("sites", "carbon", 3, "grid_carbon", page="guides/sites.md"),

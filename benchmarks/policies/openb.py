@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
+from collections.abc import Iterator
 from pathlib import Path
 from statistics import fmean, pstdev
 from time import process_time
@@ -16,6 +17,7 @@ from typing import Any, Final
 
 import numpy as np
 
+from benchmarks.policies.results import Cell
 from scheduler.engine import usage
 from scheduler.engine.profiles import BUILT_IN, FRAGMENTATION
 from scheduler.engine.rules.gpus import WHOLE, FragmentationModel
@@ -51,6 +53,21 @@ PUBLISHED: Final = {
 }
 """GPU allocation in percent by list and policy, of ten runs, as their authors published them with their simulator."""
 PUBLISHED_FRAGMENTED: Final = {"default": (13.49, 9.30, 8.21, 8.13, 7.05, 4.73)}
+COMPARED_LISTS: Final = ("default", "gpuspec33", "gpushare40", "multigpu20", "cpu050")
+COMPARED_SEEDS: Final = 2
+
+
+def compare(traces: Path) -> Iterator[Cell]:
+    """Yield the percentage of the GPUs that the default and two other profiles allocate, and the published figures."""
+    figure, directory = "GPUs allocated, %", traces / "openb"
+    for name in COMPARED_LISTS:
+        nodes, tasks = directory / "openb_node_list_gpu_node.csv", directory / f"openb_pod_list_{name}.csv"
+        for policy, label in (("default", "Skerry's default"), ("spread", "`spread`"), ("binpack", "`binpack`")):
+            percent = run_bench(nodes, tasks, policy, COMPARED_SEEDS)["gpu_allocation_percent"]["mean"]
+            yield Cell(figure, label, name, percent, f"{percent:.1f}")
+        for policy, label in (("bestfit", "Published: best fit"), ("fgd", "Published: FGD")):
+            percent = PUBLISHED[name][_OTHERS.index(policy)]
+            yield Cell(figure, label, name, percent, f"{percent:.1f}")
 
 
 def run_bench(nodes: Path, tasks: Path, policy: str, seeds: int) -> dict[str, Any]:
