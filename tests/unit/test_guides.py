@@ -1,4 +1,4 @@
-"""The commands, job files and example paths in the documentation match the code."""
+"""The commands, job files, example paths and links in the documentation match the code."""
 
 from __future__ import annotations
 
@@ -49,10 +49,32 @@ def problems(page: str) -> list[str]:
     return found
 
 
+def anchors(page: Path) -> set[str]:
+    """Return the anchors of a page's headings, which GitHub and ``make docs`` derive in the same way."""
+    headings = re.findall(r"(?m)^#+ (.*)", without_code_blocks(page.read_text(encoding="utf-8")))
+    return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
+
+
+def without_code_blocks(text: str) -> str:
+    return re.sub(r"(?ms)^ *```.*?^ *```", "", text)
+
+
+def broken_links(text: str, page: Path) -> list[str]:
+    """Return the relative links in `text` whose file or heading does not exist."""
+    broken = []
+    for link in re.findall(r"\]\((?!\w+:)([^)]+)\)", without_code_blocks(text)):
+        path, _, anchor = link.partition("#")
+        target = page.parent / path if path else page
+        if not target.exists() or (anchor and anchor not in anchors(target)):
+            broken.append(link)
+    return broken
+
+
 @pytest.mark.parametrize("page", PAGES, ids=lambda path: str(path.relative_to(ROOT)))
 def test_page_matches_the_code(page: Path) -> None:
     with patch.dict(os.environ):  # options such as --ca-file set variables while they are parsed
         assert problems(page.read_text(encoding="utf-8")) == []
+    assert broken_links(page.read_text(encoding="utf-8"), page) == []
 
 
 def test_readme_stays_short() -> None:
@@ -72,3 +94,8 @@ def test_readme_stays_short() -> None:
 )
 def test_drift_is_found(page: str) -> None:
     assert len(problems(page)) == 1
+
+
+@pytest.mark.parametrize("link", ["../raft/missing.py", "guides/jobs.md#missing", "#missing"])
+def test_broken_link_is_found(link: str) -> None:
+    assert broken_links(f"See [this]({link}) and [that](guides/jobs.md#limits).", ROOT / "docs/index.md") == [link]
