@@ -87,7 +87,7 @@ class ClusterView(Struct, frozen=True):
     """The features' scores. A scorer is replaced by a new object on each change of its data."""
     numa: Mapping[int, Layout] = {}
     """By slot, the nodes whose topology policy applies to their GPUs or their memory."""
-    gpu_pools: frozenset[str] = frozenset()
+    gpu_pools: tuple[str, ...] = ()
     """The pools in which most nodes have GPUs. That may include `ALL_POOLS`."""
 
     def hardware(self, slot: int) -> Hardware:

@@ -37,7 +37,7 @@ class MemoryPool(Struct, frozen=True):
         for in_use, size_bytes in self.bound:
             if in_use == wanted:
                 free -= size_bytes
-            elif not set(in_use).isdisjoint(wanted):
+            elif any(numa in wanted for numa in in_use):
                 return 0
         return max(0, free)
 

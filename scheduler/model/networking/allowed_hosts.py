@@ -79,7 +79,7 @@ class AllowedHosts:
             except ValueError as error:
                 raise ValueError(f"{entry}: {error}") from None
         self.origins = tuple(origins.values())
-        with_address = {(origin.scheme, origin.port) for origin in self.origins if isinstance(origin.host, IPv4Network)}
+        with_address = [(origin.scheme, origin.port) for origin in self.origins if isinstance(origin.host, IPv4Network)]
         for entry, origin in origins.items():
             if origin.scheme == "http" and not origin.is_service and ("http", origin.port) not in with_address:
                 raise ValueError(f"{entry}: without HTTPS, the name's address must be listed too, with the same port")

@@ -416,7 +416,7 @@ class NodeTable:
         self.numa: dict[int, Layout] = {}
         """By slot, the nodes whose topology policy applies to their GPUs or their memory."""
         self._with_gpus: dict[int, None] = {}
-        self._gpu_pools: frozenset[str] | None = None
+        self._gpu_pools: tuple[str, ...] | None = None
         self.label_index = LabelTaintIndex()
         self._topology: Topology | None = None
         self._topology_of = (0, 0)
@@ -649,14 +649,14 @@ class NodeTable:
         """Return the slots of a pool's nodes."""
         return self.label_index.labels.get((POOL_LABEL, pool), ())
 
-    def gpu_pools(self) -> frozenset[str]:
+    def gpu_pools(self) -> tuple[str, ...]:
         """Return the pools in which most nodes have GPUs, with `ALL_POOLS` if most of the cluster's do."""
         if self._gpu_pools is None:
             counts = Counter(self.entries[slot].pool for slot in self._with_gpus)
             pools = [pool for pool, count in counts.items() if 2 * count > len(self.slots_in_pool(pool))]
             if 2 * len(self._with_gpus) > len(self.slot_of):
                 pools.append(ALL_POOLS)
-            self._gpu_pools = frozenset(pools)
+            self._gpu_pools = tuple(sorted(pools))
         return self._gpu_pools
 
     def update_overcommit(self, pool: str) -> None:
