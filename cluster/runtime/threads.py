@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Callable
 from queue import SimpleQueue
 from typing import Generic, Protocol, TypeVar
@@ -36,6 +37,10 @@ class Threads(Protocol):
         The worker's thread calls `work` for each item, and `on_exit` once after `stop`. `work` must not raise. Both may
         reach the event loop only through ``call_soon_threadsafe``.
         """
+        ...
+
+    def sleep(self, seconds: float) -> None:
+        """Block the calling worker, so that other threads get the CPU and the GIL."""
         ...
 
 
@@ -78,3 +83,7 @@ class SystemThreads:
     def worker(self, name: str, work: Callable[[Item], None], on_exit: Callable[[], None]) -> Worker[Item]:
         """Create a worker thread without starting it."""
         return QueueThread(name, work, on_exit)
+
+    def sleep(self, seconds: float) -> None:
+        """Block the calling thread."""
+        time.sleep(seconds)

@@ -124,6 +124,7 @@ class Driver:
         admit: Callable[[bytes], bytes] = lambda command: command,
         off_cpu_ns: Callable[[], int] = always_zero,
     ) -> None:
+        threads = threads or SystemThreads()
         self._node = RawNode(
             config=config,
             store=store,
@@ -133,6 +134,7 @@ class Driver:
             machine=machine,
             observer=observer,
             off_cpu_ns=off_cpu_ns,
+            sleep=threads.sleep,
         )
         self._admit = admit
         self._store = store
@@ -142,7 +144,6 @@ class Driver:
         self._turn_due = False
         self._tick = DeadlineTimer(clock, self._call_later, lambda: self._run_guarded(self._node.tick))
         self._expiry = DeadlineTimer(clock, self._call_later, self._on_expiry)
-        threads = threads or SystemThreads()
         self._threads_ended = asyncio.Semaphore(0)
         self._closed = asyncio.Event()
         self._write_submitted_ns = 0

@@ -42,6 +42,9 @@ from raft.protocols import Frozen, StateMachine, Transport
 from raft.storage.log_store import LogStore
 from raft.storage.snapshot_files import SnapshotDamaged
 
+PAUSE_PER_WORK = 8
+PAUSE_S_MAX = 0.05
+"""A snapshot that nothing waits for pauses this many times as long as each chunk took, up to this limit."""
 BATCH_NS = 12_000_000
 """The CPU time that one batch should stay below. A batch never waits for entries.
 
@@ -144,6 +147,9 @@ class Snapshotter:
     At most one local snapshot, one incoming chunk and one outgoing chunk per peer are in progress. Further chunks are
     dropped and recovered by the leader's probes, so a slow receiver ties up only one chunk of memory.
 
+    Args:
+        sleep: Blocks the calling background thread for some seconds.
+
     Attributes:
         paused: No local snapshot is started, because the state has diverged.
         queued: Jobs not yet collected by `jobs`.
@@ -163,7 +169,9 @@ class Snapshotter:
         counters: Counters,
         tracer: Tracer,
         step: Callable[[Event], None],
+        sleep: Callable[[float], None],
     ) -> None:
+        self._sleep = sleep
         self._core = core
         self._config = config
         self._store = store
@@ -180,6 +188,8 @@ class Snapshotter:
         self._writing_chunk = False
         self._reading: dict[str, SendChunk] = {}
         self._requested_after: int | None = None
+        self._is_awaited = False
+        """Whether a peer, a backup or the log's limit waits for the snapshot that is being written."""
         self._not_due_at = -1
         self._not_before_ns = 0
         self.paused = False
@@ -232,13 +242,16 @@ class Snapshotter:
             return
         if core.durable_index < index:
             return  # a snapshot must not be ahead of the durable log
+        self._is_awaited = self._requested_after is not None or self._is_log_long(index)
         self._requested_after = None
         frozen = self._frozen = self._machine.freeze()
         header = core.describe_snapshot(index)
         snapshots = self._store.snapshots
-        self._queue_job(
-            JobQueue.OWN, lambda: snapshots.write(header, self._abort_on_close(frozen.chunks())), self._on_written
-        )
+
+        def write() -> Snapshot:
+            return snapshots.write(header, self._paced(self._abort_on_close(frozen.chunks())))
+
+        self._queue_job(JobQueue.OWN, write, self._on_written)
 
     @property
     def idle(self) -> bool:
@@ -247,24 +260,43 @@ class Snapshotter:
 
     def request(self, effect: TakeSnapshot) -> None:
         """Take a snapshot soon, regardless of the usual thresholds."""
-        self._requested_after = effect.after
+        self._requested_after, self._is_awaited = effect.after, True
 
     def _due(self, index: int) -> bool:
         snapshot = self._core.snapshot
         since = snapshot.index if snapshot is not None else 0
         is_requested = self._requested_after is not None and index > self._requested_after
-        due = index > since and (is_requested or self._is_replay_long(since, index))
+        due = index > since and (is_requested or self._is_log_long(index) or self._is_replay_long(index))
         self._not_due_at = -1 if due else index
         return due
 
-    def _is_replay_long(self, since: int, index: int) -> bool:
-        core, config = self._core, self._config
-        entries = index - since
-        log_bytes = core.log.bytes_between(max(since, core.log.base_index), index)
-        if entries >= config.snapshot_entries or log_bytes >= config.snapshot_log_bytes:
-            return True
-        snapshot_bytes = core.snapshot.id.size_bytes if core.snapshot is not None else 0
-        return self._machine.is_snapshot_due(entries, log_bytes, snapshot_bytes)
+    def _since_snapshot(self, index: int) -> tuple[int, int]:
+        """Return the number of entries from the last snapshot up to `index`, and their bytes."""
+        core = self._core
+        since = core.snapshot.index if core.snapshot is not None else 0
+        return index - since, core.log.bytes_between(max(since, core.log.base_index), index)
+
+    def _is_log_long(self, index: int) -> bool:
+        entries, log_bytes = self._since_snapshot(index)
+        return entries >= self._config.snapshot_entries or log_bytes >= self._config.snapshot_log_bytes
+
+    def _is_replay_long(self, index: int) -> bool:
+        snapshot = self._core.snapshot
+        snapshot_bytes = snapshot.id.size_bytes if snapshot is not None else 0
+        return self._machine.is_snapshot_due(*self._since_snapshot(index), snapshot_bytes)
+
+    def _paced(self, chunks: Iterator[bytes]) -> Iterator[bytes]:
+        """Pause between the chunks, unless the snapshot is awaited. This runs in the background thread.
+
+        Encoding holds the GIL, and all replicas take their snapshots at about the same index. At full speed, they would
+        delay every commit meanwhile.
+        """
+        began_ns = self._clock.now_ns()
+        for chunk in chunks:
+            if not self._is_awaited:
+                self._sleep(min(PAUSE_PER_WORK * (self._clock.now_ns() - began_ns) / 1e9, PAUSE_S_MAX))
+            began_ns = self._clock.now_ns()
+            yield chunk
 
     def _abort_on_close(self, chunks: Iterator[bytes]) -> Iterator[bytes]:
         for chunk in chunks:
@@ -349,6 +381,7 @@ class Snapshotter:
     def restore(self, effect: Restore) -> None:
         """Start to load an installed or refetched snapshot. Until it is loaded, the old state stays as it is."""
         snapshot = self._loading = effect.snapshot
+        self._is_awaited = True  # a local snapshot that is being written has the thread first
         # Traced now, because the commits that follow continue from the snapshot's index.
         self._tracer.snapshot("state-refetch" if self.paused else "snapshot-install", snapshot, 0)
         self._applier.discard()

@@ -10,6 +10,8 @@ from scheduler.state.apply.jobs.gc import FINISHED_KEPT_MS, gc_due
 from scheduler.state.results import CollectResult
 
 POLL_S = 60.0
+COLLECTED_PER_S = 5000
+"""The most allocations that are collected in a second. That is several times the rate at which they can be placed."""
 
 
 class GcController(Controller):
@@ -34,4 +36,7 @@ class GcController(Controller):
                     break
                 if isinstance(committed.result, CollectResult) and committed.result.jobs:
                     self._log.info("collected finished jobs", jobs=len(committed.result.jobs), index=committed.index)
+                # Every replica needs tens of milliseconds for each command. Without a pause, a minute's garbage would
+                # delay all submissions for seconds.
+                await asyncio.sleep(command.allocations_max / COLLECTED_PER_S)
             await asyncio.sleep(self._poll_s)

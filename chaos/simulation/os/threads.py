@@ -140,3 +140,6 @@ class SimThreads:
     def worker(self, name: str, work: Callable[[Item], None], on_exit: Callable[[], None]) -> SimWorker[Item]:
         """Create a worker without starting it."""
         return SimWorker(self._storage, work, on_exit)
+
+    def sleep(self, seconds: float) -> None:
+        """Return at once. Simulated work takes no CPU time, so nothing waits for it."""

@@ -146,6 +146,7 @@ class Snapshots:
             counters=Counters(),
             tracer=env,
             step=lambda event: self._step(node, event),
+            sleep=lambda seconds: None,
         )
         node.lanes = {name: deque() for name in JobQueue}
         node.snapshots.recover()

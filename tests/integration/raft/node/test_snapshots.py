@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 
 import pytest
 
+from cluster.runtime.threads import SystemThreads
 from raft.core.progress import ProgressState
 from raft.errors import NoSuccessor
-from tests.support.raft.driver_cluster import DriverCluster, Replica
+from tests.support.raft.driver_cluster import DriverCluster, Memory, Replica
 
 SMALL = {
     "election_timeout_ns": 1_000_000_000,
@@ -119,6 +121,34 @@ async def test_slow_snapshot_does_not_block_commits() -> None:
         leader.machine.gate.set()
         await cluster.until(lambda: leader.driver.core.log.base_index > 0, "the cut")
         await cluster.until(lambda: all(r.machine.commands == data for r in cluster.replicas.values()), "everybody")
+
+
+async def test_snapshot_pauses_only_while_nothing_waits_for_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    pauses_s, pause_ended = list[float](), threading.Event()
+
+    def sleep(_: SystemThreads, seconds: float) -> None:
+        pauses_s.append(seconds)
+        pause_ended.wait(15)
+
+    monkeypatch.setattr(SystemThreads, "sleep", sleep)
+    async with DriverCluster(config=SMALL) as cluster:
+        leader = await cluster.leader()
+        await write(leader, 120)
+        await cluster.until(lambda: leader.driver.counters.snapshots > 0, "a snapshot at the log's limit")
+        assert not pauses_s
+
+    async with DriverCluster(config=SMALL | {"snapshot_entries": 500}) as cluster:
+        leader = await cluster.leader()
+        monkeypatch.setattr(
+            Memory, "is_snapshot_due", lambda self, entries, *_: self is leader.machine and entries > 99
+        )
+        await write(leader, 120)
+        await cluster.until(lambda: bool(pauses_s), "a pause")
+        requested = asyncio.ensure_future(leader.driver.snapshot(leader.driver.core.commit_index, timeout_s=15))
+        await asyncio.sleep(0.05)
+        pause_ended.set()
+        await requested
+        assert len(pauses_s) == 1, "the other chunks followed at once"
 
 
 async def test_a_full_log_refuses_and_recovers_once_snapshots_can_be_written_again() -> None:

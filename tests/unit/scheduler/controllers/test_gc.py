@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
+import pytest
+
 from raft.errors import Overloaded
 from raft.node.pending import Outcome
 from scheduler.controllers.gc import GcController
@@ -71,6 +73,18 @@ async def test_collects_until_nothing_is_due() -> None:
     for _ in range(10):
         await asyncio.sleep(0)
     assert (direct.proposed, len(log.said)) == (1, 1)
+
+
+async def test_backlog_is_collected_at_a_limited_rate(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("scheduler.state.apply.jobs.gc.COLLECTED_AT_ONCE", 3)
+    monkeypatch.setattr("scheduler.controllers.gc.COLLECTED_PER_S", 100)
+    world, clock = finished(5), asyncio.get_running_loop().time
+    world.now_ms += 4_000_000
+    direct, began_s = Direct(world), clock()
+    collector = GcController(consensus=direct, state=world.state, wall_ms=lambda: world.now_ms, log=Log(), poll_s=3600)  # type: ignore[arg-type]
+    await run_until_empty(collector, direct)
+    assert direct.proposed == 5
+    assert clock() - began_s > 0.1
 
 
 async def test_recent_records_are_kept() -> None:
