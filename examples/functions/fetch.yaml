@@ -4,7 +4,7 @@ runtimeClassName: wasm
 function:
   timeoutSeconds: 5
   allowed_hosts: [example.com]
-ports: [{containerPort: 8080}]
+ports: [{containerPort: 8081}]  # without root, hello.yaml has the host's port 8080
 command:
   - |
     (module

@@ -7,6 +7,8 @@ import os
 import re
 from pathlib import Path
 
+import yaml
+
 from cluster.runtime.installation import locate_pages
 from skerry.cli.main import run
 
@@ -20,6 +22,13 @@ def test_examples_are_copied_with_their_modes(tmp_path, monkeypatch):
     assert Path("examples/stack/web.yaml").read_bytes() == (ROOT / "examples/stack/web.yaml").read_bytes()
     assert os.access("examples/clustered/etcd-certificates.sh", os.X_OK)
     assert not os.access("examples/service.toml", os.X_OK)
+
+
+def test_function_examples_listen_on_different_ports():
+    # Their guide runs them on one cluster. Without root, they share the host's network.
+    documents = [yaml.safe_load(file.read_text()) for file in (ROOT / "examples/functions").glob("*.yaml")]
+    ports = [port["containerPort"] for document in documents for port in document.get("ports", ())]
+    assert len(set(ports)) == len(ports) > 1
 
 
 def test_existing_files_and_links_are_kept(tmp_path, capsys):
