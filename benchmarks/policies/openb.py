@@ -58,13 +58,14 @@ COMPARED_SEEDS: Final = 2
 
 
 def compare(traces: Path) -> Iterator[Cell]:
-    """Yield the percentage of the GPUs that the default and two other profiles allocate, and the published figures."""
-    figure, directory = "GPUs allocated, %", traces / "openb"
+    """Yield the percentages that the default and two other profiles allocate and fragment, and the published figures."""
+    figure, directory = "GPUs allocated (fragmented), %", traces / "openb"
     for name in COMPARED_LISTS:
         nodes, tasks = directory / "openb_node_list_gpu_node.csv", directory / f"openb_pod_list_{name}.csv"
         for policy, label in (("default", "Skerry's default"), ("spread", "`spread`"), ("binpack", "`binpack`")):
-            percent = run_bench(nodes, tasks, policy, COMPARED_SEEDS)["gpu_allocation_percent"]["mean"]
-            yield Cell(figure, label, name, percent, f"{percent:.1f}")
+            result = run_bench(nodes, tasks, policy, COMPARED_SEEDS)
+            percent, fragmented = result["gpu_allocation_percent"]["mean"], result["fragmented_gpu_percent"]["mean"]
+            yield Cell(figure, label, name, percent, f"{percent:.1f} ({fragmented:.1f})")
         for policy, label in (("bestfit", "Published: best fit"), ("fgd", "Published: FGD")):
             percent = PUBLISHED[name][_OTHERS.index(policy)]
             yield Cell(figure, label, name, percent, f"{percent:.1f}")
