@@ -255,6 +255,10 @@ def _need_nothing(store: StateStore, job: JobRecord, ordinals: Int64s) -> Mask:
     is_open = view.ready.copy()
     is_open[list(store.nodes.lost)] = True
     is_open[list(store.holds.on)] = False
+    if job.spec.gpu_thousandths or job.exclusive_cpus:
+        # A topology policy can refuse a smaller request, such as fewer CPUs with the memory of two NUMA nodes.
+        aligning = [slot for slot, pool in store.nodes.cpus.pools.items() if pool.policy != "none"]
+        is_open[[*aligning, *store.nodes.numa]] = False
     is_open &= _suitable(store, job) & np.less_equal(view.used, view.capacity).all(axis=0)
     needs_nothing[live] = is_open[attempts.node.gather(rows[live])] & store.placeholders.ledger.suffice(rows[live], job)
     return needs_nothing

@@ -252,6 +252,24 @@ def test_update_stops_a_copy_only_if_its_new_memory_can_be_bound(mib: int, is_re
     assert (shown.mems, shown.attempt > 1) == ((0,), is_replaced)
 
 
+@pytest.mark.parametrize(("before", "after"), [((0, 5, 150), (0, 2, 150)), ((3, 5, 20), (1, 5, 20))])
+def test_update_to_less_hardware_stops_a_copy_only_if_the_rest_is_aligned(before: Any, after: Any) -> None:
+    world = cluster("restricted", (4, 4), (2, 2), (), (100, 100))
+    run(world, training("db", *before))
+    world.report("default/db.0", "running")
+    world.submit(training("db", *after))
+    assert not world.state.desired_for("a1")[1]
+
+
+def test_update_keeps_a_copy_whose_memory_was_not_bound_and_cannot_be() -> None:
+    world = two_sockets("single-numa-node", ())
+    bind(world, "db", 1, 150)
+    world.report("default/db.0", "running")
+    world.register("a1", cpu=16_000, **machine("single-numa-node", (3, 3), (), (), (100, 100)))
+    world.submit(training("db", 0, 1, 150, env={"V": "2"}))
+    assert not world.state.desired_for("a1")[1]
+
+
 @pytest.mark.parametrize("memory_mib", [(), (150, 200, 100)])
 @pytest.mark.parametrize("seed", seeds(150, in_ci=3))
 def test_random_jobs_are_aligned_and_none_that_fits_stays_pending(seed: int, memory_mib: tuple[int, ...]) -> None:
