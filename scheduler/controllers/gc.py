@@ -6,7 +6,7 @@ import asyncio
 from typing import Any
 
 from scheduler.controllers.leader import Controller
-from scheduler.state.apply.jobs.gc import FINISHED_KEPT_MS, gc_due
+from scheduler.state.apply.jobs.gc import FINISHED_KEPT_MS, gc_backlog, gc_due
 from scheduler.state.results import CollectResult
 
 POLL_S = 60.0
@@ -30,7 +30,8 @@ class GcController(Controller):
     async def run(self) -> None:
         """Collect while this replica leads, until cancelled."""
         while True:
-            while (command := gc_due(self._state.store, self._wall_ms(), self._kept_ms)) is not None:
+            command = gc_due(self._state.store, self._wall_ms(), self._kept_ms)
+            while command is not None:
                 committed = await self._propose(command, "finished jobs were not collected")
                 if committed is None:
                     break
@@ -39,4 +40,6 @@ class GcController(Controller):
                 # Every replica needs tens of milliseconds for each command. Without a pause, a minute's garbage would
                 # delay all submissions for seconds.
                 await asyncio.sleep(command.allocations_max / COLLECTED_PER_S)
+                # In a busy cluster, some job expires during every pause. Waiting for none would never end the pass.
+                command = gc_backlog(self._state.store, self._wall_ms(), self._kept_ms)
             await asyncio.sleep(self._poll_s)

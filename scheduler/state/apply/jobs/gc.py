@@ -22,9 +22,21 @@ COLLECTED_AT_ONCE = 1_024
 
 def gc_due(store: StateStore, now_ms: int, kept_ms: int = FINISHED_KEPT_MS) -> Collect | None:
     """Return the Collect command to propose at `now_ms` (Unix milliseconds), or None if there is no garbage."""
-    command = Collect(max(0, now_ms - kept_ms), FINISHED_KEPT, COLLECTED_AT_ONCE, now_ms)
-    has_garbage = store.attempts.dropped or _garbage(store, command) or store.merges.surplus(store.jobs.by_id)
+    command = _command(now_ms, kept_ms)
+    jobs, _ = _garbage(store, command)
+    has_garbage = store.attempts.dropped or jobs or store.merges.surplus(store.jobs.by_id)
     return command if has_garbage else None
+
+
+def gc_backlog(store: StateStore, now_ms: int, kept_ms: int) -> Collect | None:
+    """Like `gc_due`, but return None also if the finished jobs are too few to fill the command."""
+    command = _command(now_ms, kept_ms)
+    _, is_full = _garbage(store, command)
+    return command if is_full or store.attempts.dropped else None
+
+
+def _command(now_ms: int, kept_ms: int) -> Collect:
+    return Collect(max(0, now_ms - kept_ms), FINISHED_KEPT, COLLECTED_AT_ONCE, now_ms)
 
 
 def collect(store: StateStore, index: int, command: Collect) -> CollectResult:
@@ -32,7 +44,7 @@ def collect(store: StateStore, index: int, command: Collect) -> CollectResult:
 
     The jobs disappear at once. Later commands free the rows that exceed the limit.
     """
-    jobs = _garbage(store, command)
+    jobs, _ = _garbage(store, command)
     changes = remove_jobs(store, index, jobs)
     store.attempts.free_dropped(command.allocations_max)
     store.merges.prune(store.jobs.by_id)
@@ -64,8 +76,8 @@ def remove_jobs(store: StateStore, index: int, jobs: list[JobRecord]) -> list[Ch
     return changes
 
 
-def _garbage(store: StateStore, command: Collect) -> list[JobRecord]:
-    """Return the jobs that the command collects: expired jobs, and then the jobs beyond `keep_max`."""
+def _garbage(store: StateStore, command: Collect) -> tuple[list[JobRecord], bool]:
+    """Return the jobs to collect, and whether they fill the command. Expired jobs precede those beyond `keep_max`."""
     since_ms = store.jobs.finished
     finished = [store.jobs.by_number[number] for number in since_ms]
     expired = list(takewhile(lambda job: since_ms[job.number] < command.finished_before_ms, finished))
@@ -77,7 +89,7 @@ def _garbage(store: StateStore, command: Collect) -> list[JobRecord]:
         if found and taken > command.allocations_max:
             break
         found.append(job)
-    return found
+    return found, taken >= command.allocations_max
 
 
 def _weight(job: JobRecord) -> int:

@@ -87,6 +87,22 @@ async def test_backlog_is_collected_at_a_limited_rate(monkeypatch: pytest.Monkey
     assert clock() - began_s > 0.1
 
 
+async def test_steady_trickle_of_garbage_waits_for_the_next_pass(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("scheduler.controllers.gc.COLLECTED_PER_S", 10**12)
+    world = finished(1)
+    world.now_ms += 4_000_000
+    direct = Direct(world)
+    collector = GcController(consensus=direct, state=world.state, wall_ms=lambda: world.now_ms, log=Log(), poll_s=3600)  # type: ignore[arg-type]
+    task = asyncio.ensure_future(collector.run())
+    for number in range(20):
+        await asyncio.sleep(0)
+        world.submit(job(f"late{number}"))
+        world.stop(f"late{number}")
+        world.now_ms += 4_000_000
+    task.cancel()
+    assert direct.proposed == 1
+
+
 async def test_recent_records_are_kept() -> None:
     world = finished(2)
     direct = Direct(world)
