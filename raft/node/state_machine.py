@@ -293,7 +293,7 @@ class Snapshotter:
         """
         began_ns = self._clock.now_ns()
         for chunk in chunks:
-            if not self._is_awaited:
+            if not (self._is_awaited or self.paused):  # a diverged state is dropped only once this is written
                 self._sleep(min(PAUSE_PER_WORK * (self._clock.now_ns() - began_ns) / 1e9, PAUSE_S_MAX))
             began_ns = self._clock.now_ns()
             yield chunk

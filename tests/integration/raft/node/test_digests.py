@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from itertools import pairwise
 
 import pytest
 
+from cluster.runtime.threads import SystemThreads
 from raft.core.events import Role
 from raft.errors import StateDiverged
 from raft.messages import Entry
@@ -69,6 +71,29 @@ async def test_replicas_compare_equal_digests_at_the_same_indexes() -> None:
         assert all(index % EVERY == 0 for index in told[0])
         assert told[0] == told[1] == told[2]
         assert {replica.driver.consistency for replica in cluster.replicas.values()} == {ConsistencyStatus.OK}
+
+
+async def test_diverged_follower_does_not_wait_for_its_paced_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
+    pauses_s, pause_ended = list[float](), threading.Event()
+
+    def sleep(_: SystemThreads, seconds: float) -> None:
+        pauses_s.append(seconds)
+        pause_ended.wait(15)
+
+    monkeypatch.setattr(SystemThreads, "sleep", sleep)
+    async with DriverCluster(config=SMALL | {"snapshot_entries": 500}) as cluster:
+        leader = await cluster.leader()
+        wrong = cluster.followers(leader)[0]
+        await leader.driver.propose(bytes(5000), timeout_s=15)
+        monkeypatch.setattr(wrong.machine, "is_snapshot_due", lambda *_: not pauses_s and wrong.machine.commands)
+        await write(cluster, 8)
+        await cluster.until(lambda: bool(pauses_s), "a pause")
+        await go_wrong(cluster, wrong)
+        await write(cluster, EVERY)
+        await cluster.until(lambda: wrong.driver.consistency is ConsistencyStatus.DIVERGED, "the divergence")
+        pause_ended.set()
+        await cluster.until(lambda: wrong.machine.restored == 1, "the state to be fetched")
+        assert len(pauses_s) == 1, "the other chunks followed at once"
 
 
 async def test_diverged_follower_refetches_state_from_leader() -> None:
