@@ -133,10 +133,17 @@ def check_function(spec: JobSpec, memory_request_bytes: int) -> None:
         hint = "add ports: [{containerPort: 8080}]"
         raise JobFileError("a function needs a TCP port as its first port", hint=hint, field="ports")
     try:
-        AllowedHosts(function.allowed_hosts)
+        allowed = AllowedHosts(function.allowed_hosts)
     except ValueError as error:
         hint = "write api.example.com for HTTPS, http://web.default.svc.cluster.local:8080 or http://192.0.2.1:8080"
         raise JobFileError(f"function.allowed_hosts: {error}", hint=hint, field="function.allowed_hosts") from None
+    # Any virtual IP is accepted for a service's name, so another resolver could lead the function to any service.
+    if any(origin.is_service for origin in allowed.origins) and not _uses_only_cluster_dns(spec):
+        raise JobFileError(
+            "function.allowed_hosts lists a service, so the job may use only the cluster's DNS",
+            hint="leave out dnsPolicy and dnsConfig.nameservers",
+            field="function.allowed_hosts",
+        )
     try:
         instances = function.instances(memory_request_bytes)
     except UnitError as error:
@@ -150,3 +157,11 @@ def check_function(spec: JobSpec, memory_request_bytes: int) -> None:
             hint=f"request at least {least}, or change function.memory",
             field="resources.requests.memory",
         )
+
+
+def _uses_only_cluster_dns(spec: JobSpec) -> bool:
+    if spec.dns_config is not None and spec.dns_config.nameservers:
+        return False
+    if spec.dns_policy == "ClusterFirst":
+        return spec.network != "host"
+    return spec.dns_policy == "ClusterFirstWithHostNet"

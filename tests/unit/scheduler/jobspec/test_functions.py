@@ -8,6 +8,7 @@ from scheduler.jobspec.resolve import resolve
 from scheduler.jobspec.schema import JobSpec
 from scheduler.model.containers.drivers import driver_of
 
+CALLS_SERVICE = {"function": {"allowed_hosts": ["http://web.default.svc.cluster.local:8080"]}}
 FUNCTION = {"name": "f", "command": ["/app/f"], "function": {}, "ports": [{"containerPort": 8080}]}
 
 
@@ -29,6 +30,9 @@ def test_module_selects_the_wasm_driver(job):
         ({"function": {"memory": "45Mi", "allowed_hosts": ["a.test"]}}, "no room for an instance"),
         ({"function": {"allowed_hosts": ["*"]}}, r"function.allowed_hosts: \*: the host is neither"),
         ({"function": {"allowed_hosts": ["http://a.test"]}}, "address must be listed too"),
+        (CALLS_SERVICE | {"dnsPolicy": "Default"}, "only the cluster's DNS"),
+        (CALLS_SERVICE | {"dnsPolicy": "ClusterFirst", "network": "host"}, "only the cluster's DNS"),
+        (CALLS_SERVICE | {"dnsConfig": {"nameservers": ["192.0.2.53"]}}, "only the cluster's DNS"),
         ({"runtimeClassName": "process"}, "does not support a WebAssembly module"),
         ({"livenessProbe": {"exec": {"command": ["true"]}}}, "wasm does not support exec"),
     ],
@@ -36,3 +40,8 @@ def test_module_selects_the_wasm_driver(job):
 def test_function_that_cannot_work_is_refused(change, message):
     with pytest.raises(JobFileError, match=message):
         resolve(msgspec.convert(FUNCTION | change, JobSpec))
+
+
+@pytest.mark.parametrize("change", [{"network": "host"}, {"dnsPolicy": "ClusterFirst"}])
+def test_function_with_the_cluster_dns_may_list_a_service(change):
+    resolve(msgspec.convert(FUNCTION | CALLS_SERVICE | change, JobSpec))
