@@ -151,10 +151,10 @@ def affinity_model(profile: Profile, load: Iterable[Call]) -> AffinityModel:
     return AffinityModel({qualified_name(call.target): call.job for call in load if call.job}, nodes)
 
 
-def _take_held_place(held: dict[str, Placement], allocation: str, placement: Placement, *, is_gang: bool) -> str:
-    """Remove the held place that an allocation takes, and return its node. A gang's members may exchange theirs."""
+def _take_held_place(held: dict[str, Placement], allocation: str, placement: Placement, *, shares: bool) -> str:
+    """Remove the held place that an allocation takes, and return its node. A job that `shares` may exchange them."""
     own = held.pop(allocation, (placement[0], ANYWHERE))
-    if is_gang and own != placement:
+    if shares and own != placement:
         for member, place in held.items():
             if place == placement:
                 held[member], own = own, place
@@ -174,6 +174,7 @@ def check_affinity(trace: Trace, model: AffinityModel) -> list[Failure]:
     steps = _update_steps(trace)
     placed: dict[tuple[str, int], Placement] = {}
     held: dict[str, Placement] = {}
+    sharing = {job for job, file in model.files.items() if file.get("gang")}
     volume_nodes: dict[str, str] = {}
     nodes = dict(model.nodes)
     for (index, do, allocation, epoch), event in sorted(changes.items(), key=lambda change: change[0][0]):
@@ -189,10 +190,12 @@ def check_affinity(trace: Trace, model: AffinityModel) -> list[Failure]:
                 nodes[node] = model.nodes[node]
         elif do == "release":
             placed.pop((allocation, epoch), None)
-            if event.has("held"):
+            if event.has("held") or event.has("shared"):
                 held[allocation] = job, node
+            if event.has("shared"):
+                sharing.add(job)
         else:
-            home = _take_held_place(held, allocation, (job, node), is_gang=bool(model.files.get(job, {}).get("gang")))
+            home = _take_held_place(held, allocation, (job, node), shares=job in sharing)
             home = volume_nodes.get(allocation, home)
             if event.has("volumes"):  # its place returns to it when its node does, as after a drain
                 volume_nodes[allocation] = node

@@ -570,7 +570,10 @@ def test_removed_node_is_not_a_topology_domain_until_it_registers_again(tmp_path
 
 @pytest.mark.parametrize(
     ("held", "node", "is_allowed"),
-    [("place", "a1", True), ("volume", "a1", True), ("", "a1", False), ("place", "a2", False)],
+    [
+        *((held, "a1", True) for held in ("held", "shared", "volume")),
+        *(("", "a1", False), ("held", "a2", False), ("shared", "a2", False)),
+    ],
 )
 def test_spread_is_waived_only_for_the_return_to_a_held_place(tmp_path, held, node, is_allowed):
     rule = {"topologyKey": "zone", "maxSkew": 1, "whenUnsatisfiable": "DoNotSchedule"}
@@ -583,7 +586,7 @@ def test_spread_is_waived_only_for_the_return_to_a_held_place(tmp_path, held, no
         bound = {"epoch": index, "node": where, "index": index} | ({"volumes": {"v": True}} if held == "volume" else {})
         made.emit("n1", "place", do="bind", allocation=f"default/even.{index}", **bound)
     made.emit("n1", "node", do="register", node="a3", index=5)
-    kept = {"held": {"cpu_millicores": 100}} if held == "place" else {}
+    kept = {held: {"cpu_millicores": 100}} if held in ("held", "shared") else {}
     made.emit("n1", "place", do="release", allocation="default/even.4", epoch=4, node="a1", index=6, **kept)
     made.emit("n1", "place", do="bind", allocation="default/even.4", epoch=7, node=node, index=7)
     assert (not check_affinity(made.trace(tmp_path), company)) == is_allowed
