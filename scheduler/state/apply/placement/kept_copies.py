@@ -110,18 +110,18 @@ def has_run(store: StateStore, row: int, end: Exit | None) -> bool:
 
 
 def _unstarted_replacements(store: StateStore, row: int) -> list[int]:
-    """Return the later attempts of a copy, if none has started and only they have caused its stop order.
-
-    The copy need not have been reported as running. It may have started just before its node was cut off, and
-    otherwise it starts now.
-    """
+    """Return the later attempts of a copy, if none has started and only they have caused its stop order."""
     attempts, job = store.attempts, store.job_of(row)
     # The node may have received an order from before its loss.
     if attempts.stop_index[row] <= attempts.lost_index[row]:
         return []
-    if row in attempts.cancelled or attempts.fence[row] or not attempts.replaceable[row]:
+    if attempts.fence[row] or not attempts.replaceable[row]:
         return []
     chain = attempts.chain(job.newest_row(attempts.ordinal[row]))
+    # A copy without a report may have started just before its node was cut off. An allocation gets that benefit of the
+    # doubt once: on a flapping node, a copy that cannot start would cancel one replacement after another.
+    if not attempts.started_ms[row] and _has_kept_a_copy(store, chain):
+        return []
     later = chain[: chain.index(row)]
     if not later or attempts.epoch[later[-1]] != attempts.stop_index[row]:
         return []
@@ -136,6 +136,12 @@ def _unstarted_replacements(store: StateStore, row: int) -> list[int]:
         if job.spec.gang and attempts.stop_index[attempt] not in (0, *placed_at):  # the other members were stopped too
             return []
     return later
+
+
+def _has_kept_a_copy(store: StateStore, chain: list[int]) -> bool:
+    """Return whether an allocation's attempts are out of order, which is what keeping an older one leaves behind."""
+    numbers = [store.attempts.attempt[row] for row in chain]
+    return numbers != sorted(numbers, reverse=True)
 
 
 def _has_outdated_token(store: StateStore, row: int, chain: list[int]) -> bool:

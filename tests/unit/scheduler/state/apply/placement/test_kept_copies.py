@@ -97,6 +97,16 @@ def test_cancelled_replacement_does_not_displace_the_kept_copy_when_its_own_node
     assert [bool(world.state.desired_for(node)[0]) for node in ("a1", "a2", "a3")] == [True, False, False]
 
 
+def test_copy_that_does_not_start_on_a_flapping_node_cancels_only_one_replacement() -> None:
+    world = Replaced(is_reported=False)
+    world.register("a1")
+    world.end_unstarted(STOPPED)
+    world.lose("a1")
+    assert not world.plan(world.at(WEB, "a2", attempt=3)).refused
+    world.register("a1")
+    assert [bool(world.state.desired_for(node)[0]) for node in ("a1", "a2")] == [False, True]
+
+
 def test_fenced_copy_is_not_kept() -> None:
     assert not Replaced(on_disconnect="stop").is_kept()
 
