@@ -188,8 +188,17 @@ def _changes_only_amounts(store: StateStore, job: JobRecord) -> bool:
         return devices, rules, record.ports, record.dynamic_ports, claims_of(spec.workload, 0)
 
     rows = job.newest[job.newest != NONE]
-    revisions = np.unique(store.revisions.of_attempts(job, rows[store.attempts.awaited(rows)])).tolist()
+    rows = rows[store.attempts.awaited(rows)]
+    if job.bound_bytes and any(_is_unbound(store, row) for row in rows.tolist()):
+        return False
+    revisions = np.unique(store.revisions.of_attempts(job, rows)).tolist()
     return all(other_needs(store.jobs.revision_record(job, one)) == other_needs(job) for one in revisions)
+
+
+def _is_unbound(store: StateStore, row: int) -> bool:
+    """Return whether an attempt has no bound memory, although its node binds that of new attempts."""
+    pool = store.nodes.cpus.pools.get(store.attempts.node[row])
+    return pool is not None and bool(pool.memory.sizes) and row not in store.attempts.bound_memory
 
 
 def _growth_by_node(store: StateStore, job: JobRecord, count: int) -> list[Charge] | None:

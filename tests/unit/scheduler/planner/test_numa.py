@@ -18,7 +18,7 @@ from scheduler.engine.rules.numa import Hardware, Layout, Need
 from scheduler.explain.placement import check_feasible, explain
 from scheduler.fsm import FSM
 from scheduler.model.agent_protocol import Assignment
-from scheduler.model.types import Cpus, Gpus, Limits, ResolvedJob
+from scheduler.model.types import Cpus, Gpus, Limits, ResolvedJob, UpdatePolicy
 from scheduler.planner.planner import Planner
 from scheduler.state import views
 from tests.support.budget import seeds
@@ -261,12 +261,17 @@ def test_update_to_less_hardware_stops_a_copy_only_if_the_rest_is_aligned(before
     assert not world.state.desired_for("a1")[1]
 
 
-def test_update_keeps_a_copy_whose_memory_was_not_bound_and_cannot_be() -> None:
+@pytest.mark.parametrize("together_max", [1024, 0], ids=["small job", "as a very large job"])
+@pytest.mark.parametrize("update", [UpdatePolicy(unavailable_max=1), UpdatePolicy()], ids=["rolling", "recreate"])
+def test_update_keeps_a_copy_whose_memory_was_not_bound_and_cannot_be(
+    update: UpdatePolicy, together_max: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("scheduler.state.capacity.replacements.TOGETHER_MAX", together_max)
     world = two_sockets("single-numa-node", ())
     bind(world, "db", 1, 150)
     world.report("default/db.0", "running")
     world.register("a1", cpu=16_000, **machine("single-numa-node", (3, 3), (), (), (100, 100)))
-    world.submit(training("db", 0, 1, 150, env={"V": "2"}))
+    world.submit(training("db", 0, 1, 150, env={"V": "2"}, update=update))
     assert not world.state.desired_for("a1")[1]
 
 
