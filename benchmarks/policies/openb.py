@@ -58,7 +58,7 @@ COMPARED_SEEDS: Final = 2
 
 
 def compare(traces: Path) -> Iterator[Cell]:
-    """Yield the percentages that the default and two other profiles allocate and fragment, and the published figures."""
+    """Yield what the default and two other profiles allocate and fragment, and the published figures."""
     figure, directory = "GPUs allocated (fragmented), %", traces / "openb"
     for name in COMPARED_LISTS:
         nodes, tasks = directory / "openb_node_list_gpu_node.csv", directory / f"openb_pod_list_{name}.csv"
