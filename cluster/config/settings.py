@@ -474,7 +474,7 @@ class LinksSection(_Section, frozen=True):
     ] = 16_384
     catalog_messages_per_s: Annotated[
         int, Meta(ge=0, le=2000, description="rate at which a replica sends agents the services that they do not use")
-    ] = 100
+    ] = 30
     catalog_bytes_per_s: Annotated[
         int,
         Meta(ge=0, le=1 << 30, description="budget for sending unused services; above it, or with 0, agents get none"),

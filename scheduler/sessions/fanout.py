@@ -25,8 +25,8 @@ PER_ITERATION: Final = 48
 """Sessions served per event loop iteration. Raft messages and submissions are handled in between."""
 ATTEMPTS_PER_SESSION: Final = 8
 """A new session is sent all of its node's attempts. This many of them count as another session."""
-INTERVAL_S_PER_NODE: Final = 0.00006
-INTERVAL_S_MAX: Final = 0.05
+INTERVAL_S_PER_NODE: Final = 0.000075
+INTERVAL_S_MAX: Final = 0.075
 """Batches start this far apart in a large cluster, so that more nodes share each barrier."""
 
 

@@ -11,8 +11,8 @@ from scheduler.state.results import StatusResult
 
 INTERVAL_S = 0.05
 """Minimum interval between two batches that are not full."""
-INTERVAL_S_PER_NODE = 0.0002
-INTERVAL_S_MAX = 0.2
+INTERVAL_S_PER_NODE = 0.0004
+INTERVAL_S_MAX = 0.4
 """With many nodes, the interval grows to this. A log entry costs every replica as much as dozens of reports."""
 USUAL_OWNERS = 3
 """With more shard owners, the interval grows in proportion, up to `GAP_S`. Otherwise each would add log entries."""

@@ -21,7 +21,7 @@ from scheduler.replication.proposals import Applied, Batcher
 from scheduler.sessions.catalog import CatalogPublisher
 from scheduler.sessions.fanout import PER_ITERATION, Fanout
 from scheduler.sessions.heartbeats import RENEWALS_MAX
-from scheduler.sessions.reports import INTERVAL_S_MAX, NODES_MAX, REPORTS_MAX, ReportBatcher
+from scheduler.sessions.reports import INTERVAL_S_MAX, INTERVAL_S_PER_NODE, NODES_MAX, REPORTS_MAX, ReportBatcher
 from scheduler.sessions.session import AgentSession
 from scheduler.sessions.statuses import STATUSES_MAX
 from scheduler.state.catalog.feed import CatalogFeed
@@ -337,8 +337,8 @@ def test_large_cluster_commits_reports_less_often() -> None:
 
 
 def test_doubling_the_shard_owners_halves_each_ones_report_commit_rate() -> None:
-    entries, _ = commit_reports([(0.0, "a1", 1), (0.01, "a2", 1)], nodes=10_000, owners=6)
-    assert entries == [(0.0, ["a1"]), (2 * INTERVAL_S_MAX, ["a2"])]
+    entries, _ = commit_reports([(0.0, "a1", 1), (0.01, "a2", 1)], nodes=500, owners=6)
+    assert entries == [(0.0, ["a1"]), (2 * 500 * INTERVAL_S_PER_NODE, ["a2"])]
 
 
 def test_entry_is_bounded_and_a_full_batch_does_not_wait() -> None:
