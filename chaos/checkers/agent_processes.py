@@ -359,6 +359,7 @@ def _stop_targets(event: Event) -> Iterator[str]:
             for ordinal in event.sequence("replaced"):  # a rollback can come long after any submission
                 yield f"allocation {event.text('job')}.{ordinal}"
         case "node":
+            yield "any node"
             if event.get("do") in STOPPING_NODE:
                 yield f"node {event.text('node')}"
             for allocation in event.sequence("evicted"):
@@ -381,9 +382,18 @@ def _was_requested(trace: Trace, stop: Event, causes: dict[str, list[Event]]) ->
     allocation, epoch = stop.text("allocation"), stop.number("epoch")
     job = allocation.rpartition(".")[0]
     keys = [f"job {job}", f"node {stop.n}", f"allocation {allocation}", f"attempt {allocation} {epoch}"]
+    if (allocation, epoch) in trace.derive(_old_system_copies):
+        keys.append("any node")  # it may stand in only until a node that the new revision selects has room
     candidates = [event for key in keys for event in causes.get(key, [])]
     placed = log_position(trace, allocation, epoch)
     return any(event.number("index") > placed and event.hlc <= stop.hlc for event in candidates)
+
+
+def _old_system_copies(trace: Trace) -> set[AttemptId]:
+    """Return the attempts of system jobs that were placed with an earlier revision than the current one."""
+    system_jobs = {event.text("job") for event in trace.kind("job") if event.get("system")}
+    binds = (event for event in trace.kind("place") if event.get("do") == "bind" and event.has("earlier_version"))
+    return {attempt_of(bind) for bind in binds if bind.text("job") in system_jobs}
 
 
 def _was_requested_by_fork(trace: Trace, stop: Event) -> bool:

@@ -43,14 +43,19 @@ class AffinityModel(Struct, frozen=True):
         return any(field in file for file in self.files.values() for field in fields)
 
     def violation(
-        self, job: str, node: str, placed: Sequence[Placement], held: Sequence[Placement] = (), home: str = ANYWHERE
+        self,
+        job: str,
+        node: str,
+        placed: Sequence[Placement],
+        held: Sequence[Placement] = (),
+        homes: Sequence[str] = (),
     ) -> str:
         """Return the rule that one more allocation of `job` on `node` would violate, or "" if there is none.
 
         A `held` place may count for spread, as a pod that waits for its restart does in Kubernetes. The trace does not
         say which of a job's places were released, so only those count that lower the skew: the ones in other domains.
         Nor does it say where a replacement's place is reserved, so its node is `ANYWHERE`. Like that pod, an allocation
-        may return to the domain of its own held place on the node `home`, whatever the skew.
+        may return to the domain of one of its `homes`, where it last ran or has a place, whatever the skew.
         """
         if not self.has_node_affinity(job, node):
             return "the node does not match its node affinity"
@@ -60,7 +65,7 @@ class AffinityModel(Struct, frozen=True):
             return "no allocation there satisfies its pod affinity"
         for rule in self.files.get(job, {}).get("topologySpreadConstraints", ()):
             domain = {name for name in self.nodes if self._same_domain(rule, node, name)}
-            if rule["whenUnsatisfiable"] == HARD and home not in domain:
+            if rule["whenUnsatisfiable"] == HARD and domain.isdisjoint(homes):
                 held_elsewhere = [(other, place) for other, place in held if place not in domain]
                 skew = self._skew(rule, job, node, [*placed, *held_elsewhere])
                 if skew > rule["maxSkew"]:
@@ -175,7 +180,7 @@ def check_affinity(trace: Trace, model: AffinityModel) -> list[Failure]:
     placed: dict[tuple[str, int], Placement] = {}
     held: dict[str, Placement] = {}
     sharing = {job for job, file in model.files.items() if file.get("gang")}
-    volume_nodes: dict[str, str] = {}
+    last_nodes: dict[str, str] = {}
     nodes = dict(model.nodes)
     for (index, do, allocation, epoch), event in sorted(changes.items(), key=lambda change: change[0][0]):
         while steps and steps[-1][0] <= index:
@@ -196,11 +201,11 @@ def check_affinity(trace: Trace, model: AffinityModel) -> list[Failure]:
                 sharing.add(job)
         else:
             home = _take_held_place(held, allocation, (job, node), shares=job in sharing)
-            home = volume_nodes.get(allocation, home)
-            if event.has("volumes"):  # its place returns to it when its node does, as after a drain
-                volume_nodes[allocation] = node
+            # The trace does not show every held place: not a partial one, nor one that returns with its node.
+            homes = (home, last_nodes.get(allocation, ANYWHERE))
+            last_nodes[allocation] = node
             others = [where for key, where in placed.items() if key != (allocation, event.get("migrates"))]
-            if reason := AffinityModel(model.files, nodes).violation(job, node, others, list(held.values()), home):
+            if reason := AffinityModel(model.files, nodes).violation(job, node, others, list(held.values()), homes):
                 detail = f"{allocation} was placed on {node} at index {index}, though {reason}"
                 return [Failure("affinity-rules", detail, (event.ref,))]
             placed[allocation, epoch] = job, node

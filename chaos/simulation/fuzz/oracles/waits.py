@@ -121,7 +121,8 @@ class Places:
             self.nominations[allocation] = job, event.text("node")
         elif event.text("do") == "release" and (attempt := self._model.attempt_of(event)):
             others = [other for other in job.attempts if other.allocation == allocation and other is not attempt]
-            if all(other.epoch < attempt.epoch and other.release is not None for other in others):
+            # An earlier attempt on a lost node is never released, but has passed its quota on.
+            if all(other.epoch < attempt.epoch and (other.release or not other.is_charged) for other in others):
                 if self._spare_quota(job.namespace) < 0:  # the quota was lowered, so there is none to keep
                     self._forfeited.add(attempt)
                     self._without_quota.add(attempt)

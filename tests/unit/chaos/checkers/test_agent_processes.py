@@ -184,6 +184,16 @@ def test_committed_change_explains_a_stop(kind, fields):
     assert _stopped(Run().start(10, "a1", 5).at(50, "n1", kind, **fields)) is True
 
 
+@pytest.mark.parametrize("is_system", [True, False])
+@pytest.mark.parametrize("is_old", [True, False])
+def test_return_of_another_node_explains_only_the_stop_of_a_system_jobs_old_copy(is_system, is_old):
+    job, revision = "default/load0-r", {"earlier_version": 1} if is_old else {}
+    run = Run().at(1, "n1", "job", do="submit", index=2, job=job, outcome="replaced", system=is_system)
+    run.at(5, "n1", "place", do="bind", index=5, job=job, allocation=f"{job}.0", epoch=5, node="a1", **revision)
+    run.start(10, "a1", 5).at(50, "n1", "node", do="register", index=9, node="a2", state="ready")
+    assert _stopped(run) is (is_system and is_old)
+
+
 @pytest.mark.parametrize(
     ("ms", "kind", "fields"),
     [

@@ -161,6 +161,25 @@ def test_only_a_higher_priority_may_take_the_place_of_a_replacement(resource, no
     assert (f"took its {resource}" in run.problems()) == (priority <= 0)
 
 
+def test_allocation_keeps_its_own_quota_although_an_earlier_attempt_is_on_a_lost_node():
+    run = Run()
+    for node in ("a3", "a4"):
+        run.commit("node", do="register", node=node, state="ready", capacity={"cpu_millicores": 1000})
+    run.commit("namespace", namespace="default", quota={"allocations": 3})
+    run.submit("other")
+    run.place("other", "a2")
+    run.commit("node", do="lost", node="a2", state="lost")
+    replacement = run.place("other", "a3")
+    run.submit("third")
+    run.place("third", "a4")
+    run.commit("place", do="release", job="default/other", ended_as="failed", **replacement)
+    run.submit("web", **UPDATE)
+    run.stop(run.web)
+    run.commit("namespace", namespace="default", quota={"allocations": 2})
+    run.place("other", "a3")
+    assert "took its quota" not in run.problems()
+
+
 @pytest.mark.parametrize("neighbour_millicores", [400, 500])
 def test_place_is_not_expected_to_be_held_on_an_overallocated_node(neighbour_millicores):
     run = Run()

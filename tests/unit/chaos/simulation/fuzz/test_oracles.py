@@ -570,12 +570,9 @@ def test_removed_node_is_not_a_topology_domain_until_it_registers_again(tmp_path
 
 @pytest.mark.parametrize(
     ("held", "node", "is_allowed"),
-    [
-        *((held, "a1", True) for held in ("held", "shared", "volume")),
-        *(("", "a1", False), ("held", "a2", False), ("shared", "a2", False)),
-    ],
+    [(held, node, node == "a1") for held in ("held", "shared", "") for node in ("a1", "a2")],
 )
-def test_spread_is_waived_only_for_the_return_to_a_held_place(tmp_path, held, node, is_allowed):
+def test_spread_is_waived_only_for_a_return_to_the_same_domain(tmp_path, held, node, is_allowed):
     rule = {"topologyKey": "zone", "maxSkew": 1, "whenUnsatisfiable": "DoNotSchedule"}
     files = {"default/even": {"topologySpreadConstraints": [rule | {"labelSelector": {"matchLabels": {}}}]}}
     company = AffinityModel(files, {name: {"zone": name, "skerry/pool": "default"} for name in ("a1", "a2", "a3")})
@@ -583,10 +580,10 @@ def test_spread_is_waived_only_for_the_return_to_a_held_place(tmp_path, held, no
     made.start("n1", "00000001")
     made.emit("n1", "node", do="removed", node="a3", index=1)
     for index, where in ((2, "a1"), (3, "a2"), (4, "a1")):
-        bound = {"epoch": index, "node": where, "index": index} | ({"volumes": {"v": True}} if held == "volume" else {})
+        bound = {"epoch": index, "node": where, "index": index}
         made.emit("n1", "place", do="bind", allocation=f"default/even.{index}", **bound)
     made.emit("n1", "node", do="register", node="a3", index=5)
-    kept = {held: {"cpu_millicores": 100}} if held in ("held", "shared") else {}
+    kept = {held: {"cpu_millicores": 100}} if held else {}
     made.emit("n1", "place", do="release", allocation="default/even.4", epoch=4, node="a1", index=6, **kept)
     made.emit("n1", "place", do="bind", allocation="default/even.4", epoch=7, node=node, index=7)
     assert (not check_affinity(made.trace(tmp_path), company)) == is_allowed
