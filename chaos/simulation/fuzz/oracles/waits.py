@@ -126,8 +126,8 @@ class Places:
                 if self._spare_quota(job.namespace) < 0:  # the quota was lowered, so there is none to keep
                     self._forfeited.add(attempt)
                     self._without_quota.add(attempt)
-                if _free_millicores(self._model, attempt.node) < 0:  # nor is there a place on an overallocated node
-                    self._forfeited.add(attempt)
+                if _free_millicores(self._model, attempt.node) < 0:  # any place on an overallocated node may be lost
+                    self._forfeit(lambda other: other.node == attempt.node)
                 self.vacated[allocation] = attempt
         elif event.text("do") == "bind":
             self._taken.pop(allocation, None)

@@ -180,12 +180,15 @@ def test_allocation_keeps_its_own_quota_although_an_earlier_attempt_is_on_a_lost
     assert "took its quota" not in run.problems()
 
 
+@pytest.mark.parametrize("neighbour_ends_first", [False, True])
 @pytest.mark.parametrize("neighbour_millicores", [400, 500])
-def test_place_is_not_expected_to_be_held_on_an_overallocated_node(neighbour_millicores):
+def test_place_is_not_expected_to_be_held_on_an_overallocated_node(neighbour_millicores, neighbour_ends_first):
     run = Run()
     run.submit("neighbour")
     neighbour = {"job": "default/neighbour", "allocation": "default/neighbour.0", "epoch": run.index + 1}
     run.commit("place", do="bind", node="a1", requests={"cpu_millicores": neighbour_millicores}, **neighbour)
+    if neighbour_ends_first:
+        run.commit("place", do="release", ended_as="failed", **neighbour)
     run.submit("queued")
     run.submit("web", **UPDATE)
     run.stop(run.web)
