@@ -11,6 +11,7 @@ import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlencode
 
 import aiohttp
 import msgspec
@@ -250,8 +251,13 @@ class ReplicaCluster:
         return await self.call("POST", "/v1/jobs", body, via=via)
 
     async def jobs(self, via: str, *, stale: bool = False) -> dict[str, dict[str, Any]]:
-        answer = await self.call("GET", "/v1/jobs" + ("?stale=true" if stale else ""), via=via)
-        return {job["job"]: job for job in answer["jobs"]}
+        jobs, query = {}, {"stale": "true"} if stale else {}
+        while True:
+            answer = await self.call("GET", f"/v1/jobs?{urlencode(query)}", via=via)
+            jobs |= {job["job"]: job for job in answer["jobs"]}
+            if not answer.get("next_token"):
+                return jobs
+            query["next_token"] = answer["next_token"]
 
     def followers(self, leader: str) -> Iterator[str]:
         return (name for name in self.names if name != leader)
