@@ -145,6 +145,8 @@ def test_times_and_values_are_rounded_and_gaps_stay_empty():
 
 @pytest.mark.external_data
 def test_digests_are_those_of_the_files_that_were_measured():
+    if not any(path for data_set in DATA_SETS for path in DATA.rglob(data_set.name)):
+        pytest.skip("needs the benchmarks' data sets in $SKERRY_SHARED/data")
     for data_set in DATA_SETS:
         (directory,) = DATA.rglob(data_set.name)
         for file in data_set.files:
