@@ -5,6 +5,7 @@ Nothing here is synced, because no workload survives a power loss and the next s
 
 from __future__ import annotations
 
+import contextlib
 import os
 from pathlib import Path
 from typing import BinaryIO, Final, NamedTuple
@@ -103,18 +104,16 @@ class CatalogReader:
         self._offset = 0
 
     def refresh(self) -> bool:
-        """Read the new data, and return whether there was any. A missing or damaged file changes nothing."""
-        try:
-            status = self._path.stat()
-            if self._file is None or os.fstat(self._file.fileno()).st_ino != status.st_ino:
+        """Read the new records, and return whether there were any. Reading ends at a missing file or a damaged one."""
+        has_read = False
+        with contextlib.suppress(OSError, msgspec.MsgspecError):
+            if self._file is None or os.fstat(self._file.fileno()).st_ino != self._path.stat().st_ino:
                 self.close()
                 self._file, self._offset = self._path.open("rb", buffering=0), 0
-            before = self._offset
-            while self._offset < status.st_size and self._read_record(self._file, status.st_size):
-                pass
-        except (OSError, msgspec.MsgspecError):
-            return False
-        return self._offset != before
+            size = os.fstat(self._file.fileno()).st_size  # the path may lead to yet another file by now
+            while self._offset < size and self._read_record(self._file, size):
+                has_read = True
+        return has_read
 
     def _read_record(self, file: BinaryIO, size: int) -> bool:
         """Apply the next record, or return False if it is incomplete. The first record is the snapshot."""

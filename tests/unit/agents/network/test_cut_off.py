@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from pathlib import Path
+from typing import Any
 
 import pytest
 from msgspec.structs import replace
@@ -51,3 +53,21 @@ def test_services_in_use_are_probed_first(topic: str) -> None:
     node = NodeCatalog(CatalogUpdate(0, 1, services=(WEB,), endpoints=(*unused, FAR)))
     targets = cut_off.probe_targets(node.current, [topic])
     assert (len(targets), next(iter(targets))) == (cut_off.TARGETS_MAX, FAR_KEY)
+
+
+def test_reader_reports_a_snapshot_that_replaces_a_larger_one_while_it_opens_the_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path, published = tmp_path / "catalog", CatalogUpdate(0, 1, services=(WEB,), endpoints=(NEAR, FAR))
+    writer, real_open = files.CatalogWriter(path), Path.open
+    writer.write_snapshot(files.Snapshot(published, None, (FAR_KEY,)))
+
+    def open_after_the_heal(self: Path, *arguments: Any, **options: Any) -> Any:
+        monkeypatch.undo()
+        writer.write_snapshot(files.Snapshot(published, None))
+        return real_open(self, *arguments, **options)
+
+    monkeypatch.setattr(Path, "open", open_after_the_heal)
+    with closing(files.CatalogReader(path)) as reader:
+        assert reader.refresh()
+        assert served(reader.catalogs) == ["a0", "a1"]
