@@ -680,7 +680,7 @@ class JobTable:
         self.unblock_events = 0
         """Counts changes that may unblock a job without freeing capacity: budgets, quotas, priorities and stops."""
         self.pending: dict[str, None] = {}
-        """Jobs with pending allocations, longest pending first."""
+        """Jobs with pending allocations or with replacements that wait for a place, longest waiting first."""
         self.queue = JobQueue()
         """Jobs with allocations that are ready to place."""
         self.gpu_demand = GpuDemand()

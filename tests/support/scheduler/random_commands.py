@@ -417,7 +417,8 @@ class RandomCommands(RuleBasedStateMachine):
             for ordinal in range(len(record.newest)):
                 wanted = due_ms(record, store.attempts, ordinal) is not None
                 assert wanted == (ordinal in record.pending)
-            assert bool(len(record.pending)) == (record.id in store.jobs.pending)
+            replaces = bool(record.rollout.queued) and not record.quarantine  # the planner must find those a place
+            assert (replaces or len(record.pending) > 0) == (record.id in store.jobs.pending)
         ready = {item.allocation for item in pending(self.mirror_of, self.now_ms)}
         assert not ready & {allocation for allocation, _ in self.cache}
 

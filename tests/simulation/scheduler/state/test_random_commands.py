@@ -26,6 +26,17 @@ def test_random_histories_keep_the_invariants() -> None:
     )
 
 
+def test_job_whose_replacement_waits_for_a_place_is_queued() -> None:
+    walk = RandomCommands()
+    walk.begin(cpu=300, replicas=2, ask=50)
+    service = {"name": "x", "kind": "service", "cpu": 0, "ports": [], "policy": "OnFailure", "expected": -1}
+    walk.submit(replicas=3, memory=0, **service)
+    walk.plan_blindly(limit=1, node="a1")
+    walk.submit(replicas=1, memory=3, **service)
+    assert walk.state.store.jobs.by_id["default/x"].rollout.queued
+    walk.the_queues_hold_exactly_what_the_rule_says()
+
+
 def _step(walk: RandomCommands, rng: random.Random) -> None:
     """Take one random action. Placements, exits and rejections are about equally likely."""
     node, name = rng.choice(NODES), rng.choice(JOBS)
