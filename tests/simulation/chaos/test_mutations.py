@@ -21,7 +21,7 @@ from chaos.scenario.schema import parse_scenario
 from chaos.simulation.fuzz.campaign import without_gc
 from chaos.simulation.fuzz.faults import step_on
 from chaos.simulation.fuzz.knobs import HOLD_CAPS, KNOBS, LARGE_CLUSTER, draw_knobs, draw_large_cluster, override_knobs
-from chaos.simulation.fuzz.plan import Plan, draw_applications, draw_plan
+from chaos.simulation.fuzz.plan import AutoscaledLoad, Plan, draw_applications, draw_plan
 from chaos.simulation.fuzz.run import runner
 from chaos.simulation.fuzz.seeds import plan_of_seed
 from chaos.simulation.fuzz.workloads.full_cluster import with_equal_nodes
@@ -389,6 +389,24 @@ def test_observer_that_confirms_a_read_is_caught(tmp_path: Path, monkeypatch: py
     _assert_caught_only_with("observer-confirms-read", text, tmp_path)
 
 
+@pytest.mark.slow
+def test_double_vote_is_caught_when_two_candidates_cannot_reach_each_other(tmp_path: Path) -> None:
+    """Random seeds rarely have two candidates in one term, because one withdraws when it hears of the other."""
+    # n4 and n5 miss the leader's last entries, so that they vote instead of competing.
+    text = """
+        duration = "3s"
+        cluster = { replicas = 5 }
+        load = { rate = "20/s", jobs = 2 }
+        at = [
+            { t = "0s", for = "2s", fault = "partition", groups = ["replica:n2", "replica:n3"] },
+            { t = "0s", for = "2s", fault = "delay", from = "replicas", to = "replicas", latency = "20ms" },
+            { t = "900ms", for = "1s", fault = "cut", from = "replica:n1", to = "replica:n4+replica:n5" },
+            { t = "1200ms", for = "700ms", fault = "kill", target = "replica:n1" },
+        ]
+    """
+    _assert_caught_only_with("double-vote", text, tmp_path)
+
+
 def test_losing_submission_that_places_is_caught(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     # The followers submit without a plan, as in a burst, so the jobs that they create are pending.
     # With the delay, the leader plans the same job before it has applied their submission.
@@ -409,9 +427,12 @@ def test_losing_submission_that_places_is_caught(tmp_path: Path, monkeypatch: py
     _assert_caught_only_with("losing-submission-places", text, tmp_path)
 
 
-def _assert_caught_on_two_nodes(name: str, load: tuple[Call, ...], faults: tuple[Step, ...] = ()) -> None:
+def _assert_caught_on_two_nodes(
+    name: str, load: tuple[Call, ...], faults: tuple[Step, ...] = (), autoscaled: AutoscaledLoad | None = None
+) -> None:
     profile = with_equal_nodes(draw_profile(4, "direct"), 2)
-    plan = Plan(profile, faults, load, core=(*profile.replica_names, *profile.agent_names), rest=())
+    machines = (*profile.replica_names, *profile.agent_names)
+    plan = Plan(profile, faults, load, core=machines, rest=(), autoscaled=autoscaled)
     for breaks, expected in (((), set()), ((name,), {MUTATIONS[name].checker})):
         with runner(breaks) as run:
             assert {failure.checker for failure in run(plan, False).failures} == expected
@@ -425,6 +446,14 @@ def test_live_drain_that_does_not_wait_for_its_last_migration_is_caught() -> Non
         Call(8_000, "drain", "a2", "r.2", "n1", live=True),
     )
     _assert_caught_on_two_nodes("live-drain-does-not-wait", load)
+
+
+@pytest.mark.slow
+def test_stale_scaling_decision_is_caught_when_commits_are_slow() -> None:
+    """In most random seeds, a decision commits long before the next edit arrives."""
+    growing = AutoscaledLoad(levels=(1, 6, 6), cpu=False, silent_ms=(0, 0), edits_ms=3_000)
+    slow_disks = replace(step_on("slow-disk", 2_000, 4_000, ("n1", "n2", "n3")), latency="40ms")
+    _assert_caught_on_two_nodes("stale-scaling-applied", (), (slow_disks,), growing)
 
 
 @pytest.mark.slow
