@@ -570,7 +570,8 @@ class Runtime:
     def _trace_run(self, do: str, record: WorkloadRecord, **more: Any) -> None:
         allocation, container = protocol.split_name(record.allocation)
         if container:  # the cluster did not place it, so it is not a run
-            ending = {"allocation": allocation, "container": container, "exit": more["exit"]} if "exit" in more else {}
+            process = {"allocation": allocation, "epoch": record.epoch, "container": container, "pid": record.pid}
+            ending = process | {"exit": more["exit"]} if "exit" in more else {}
             self._tracer.emit("note", text=f"container {container} of {allocation}: {do}", **ending)
             return
         described = self.describe(record)

@@ -92,14 +92,10 @@ class ExitStatusAccurate(Rule):
             return
         if event.get("do") != "exit":
             return
-        reported, actual = event.mapping("exit"), self._ended.get(key)
-        if actual is None or reported.get("status_known") is not True:
-            return
-        if actual.get("pid") != event.get("pid"):  # an init container's: the main process was stopped before exec
+        reported = event.mapping("exit")
+        if reported.get("status_known") is not True or (actual := self._take_exit(event)) is None:
             return
         self.verdict.checked += 1
-        if event.get("awaits_restart"):  # the next run may get the same PID, and be stopped before exec
-            del self._ended[key]
         # A pod has the status of a container, and may have stored it before a power loss ended its sidecars.
         if (key, reported.get("code"), reported.get("signal")) in self._container_statuses:
             return
@@ -112,6 +108,22 @@ class ExitStatusAccurate(Rule):
                     event,
                 )
                 return
+
+    def on_note(self, event: Event) -> None:
+        """Pair the reported exit of a container with the kernel's."""
+        if event.has("exit"):
+            self._take_exit(event)
+
+    def _take_exit(self, report: Event) -> Event | None:
+        """Remove and return the kernel's exit that a report is about.
+
+        A process that was stopped before exec has none. It may have the PID of an earlier process of its attempt,
+        so each exit is paired with only one report.
+        """
+        key = (report.n, attempt_of(report))
+        if key in self._ended and self._ended[key].get("pid") == report.get("pid"):
+            return self._ended.pop(key)
+        return None
 
 
 class AtMostOneEffect(Rule):

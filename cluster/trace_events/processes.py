@@ -84,7 +84,9 @@ class Note(Declaration, frozen=True, tag="note"):
     """How far the time in the log stepped at `step_index`."""
     step_index: int = 0
     allocation: str = ""
+    epoch: int = 0
     container: str = ""
+    pid: int = 0
     exit: dict[str, Any] = {}
     """How that container of a pod exited."""
     at: float = 0.0
