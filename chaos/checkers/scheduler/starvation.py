@@ -10,6 +10,7 @@ from chaos.checkers.scheduler.placement import applied_from_start
 from chaos.checkers.scheduler.policies import priority_of
 from chaos.trace.capacity import Allocatable
 from chaos.trace.events import Event, Trace
+from chaos.trace.members import job_of
 from scheduler.model.types import ALL_POOLS
 
 _OF_JOB = ("job", "roll", "preempt", "autoscale", "quarantine", "hold-released", "place")
@@ -33,9 +34,10 @@ def no_starvation(trace: Trace) -> Finding:
     """
     verdict = Verdict("no-starvation")
     clock_steps_back = [note.number("step_index") for note in trace.kind("note") if note.number("step_ms") < 0]
-    for _, events in applied_from_start(trace, "reserve", "pool", "booking", *_OF_JOB, *_OF_CLUSTER):
+    for _, events in applied_from_start(trace, "reserve", "status", "pool", "booking", *_OF_JOB, *_OF_CLUSTER):
         ranks: dict[str, _Rank] = {}  # by job
         held: dict[str, Event] = {}  # by job, the reservation that it certainly still has
+        is_ordered: dict[str, bool] = {}  # by job
         spare = _SpareCapacity(verdict)
         for event in events:
             spare.check(event, held)
@@ -44,9 +46,15 @@ def no_starvation(trace: Trace) -> Finding:
             if event.k in _OF_CLUSTER:
                 held.clear()
                 continue
+            if event.k == "status":
+                for job in _unready_jobs(event):
+                    if is_ordered.get(job):  # its later allocations wait for readiness again, not for capacity
+                        held.pop(job, None)
+                continue
             job, index = event.text("job"), event.number("index")
             if event.k == "job":
                 _update_rank(ranks, event)
+                is_ordered[job] = "ordered" in event.mapping("rules")
             if event.k != "reserve":
                 held.pop(job, None)
                 continue
@@ -135,6 +143,11 @@ def _update_rank(ranks: dict[str, _Rank], event: Event) -> None:
     elif job in ranks or event.number("version") == 1:
         created_index = ranks[job].created_index if job in ranks else event.number("index")
         ranks[job] = _Rank(negated_priority=-priority_of(event), created_index=created_index)
+
+
+def _unready_jobs(status: Event) -> set[str]:
+    reports = status.rows("reports", str, int, int, str)
+    return {job_of(allocation) for allocation, _, _, state in reports if state != "running"}
 
 
 def _share_a_pool(first: Event, second: Event) -> bool:

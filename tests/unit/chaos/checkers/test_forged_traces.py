@@ -818,6 +818,28 @@ def half_a_gang(made: TraceBuilder) -> None:
     made.remove(lambda line: line["k"] == "place" and line["allocation"] == "default/gang.1")
 
 
+@pytest.mark.parametrize(
+    ("rules", "report", "ok"),
+    [
+        ({"ordered": 1}, ["default/db.0", 1, 1, "unready"], True),
+        ({"ordered": 1}, ["default/db.0", 1, 1, "running"], False),
+        ({"ordered": 1}, ["default/later.0", 1, 1, "unready"], False),
+        ({}, ["default/db.0", 1, 1, "unready"], False),
+    ],
+    ids=["unready", "ready", "another-job", "not-ordered"],
+)
+def test_reservation_may_end_when_an_ordered_job_becomes_unready(rules: Line, report: list[object], ok: bool) -> None:
+    made = full_run()
+    fields = {"do": "submit", "job": "default/db", "version": 1, "request_id": "r50", "outcome": "created"}
+    made.append_and_commit(ALL, [("job", {**fields, "rules": rules})])
+    made.submit(ALL, "default/later", "r51")
+    made.register(ALL, "new")  # ends the earlier reservations
+    made.append_and_commit(ALL, [("reserve", {"job": "default/db", "nodes": ["new"]})])
+    made.append_and_commit(ALL, [("status", {"node": "a1", "reports": [report]})])
+    made.append_and_commit(ALL, [("reserve", {"job": "default/later", "nodes": ["new"]})])
+    assert finding(made, "no-starvation").ok is ok
+
+
 def test_gang_member_may_be_replaced_alone_after_an_unchanged_resubmit() -> None:
     made = full_run()
     fields = {"do": "submit", "job": "default/gang", "version": 1, "request_id": "r10", "outcome": "unchanged"}
