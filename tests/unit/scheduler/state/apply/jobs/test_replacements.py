@@ -1094,6 +1094,14 @@ def test_copies_return_after_a_reboot_although_a_full_node_has_raised_their_skew
     assert finish(world) == ["web.0", "web.1"]
 
 
+def test_place_that_a_copy_leaves_does_not_count_for_its_skew() -> None:
+    world = two_nodes(spec(cpu=100, replicas=2, **SPREAD))
+    left = world.formatted("default/web.0").node
+    world.register(left, cpu=1000, boot="b2")
+    applied = world.plan(world.at("default/web.0", "a2" if left == "a1" else "a1"))
+    assert [rejection.code for rejection in applied.refused] == ["topology-spread"]
+
+
 def test_gang_member_returns_although_a_full_node_has_raised_its_skew() -> None:
     world = Cluster(spec(cpu=300, **KINDS["gang"], **SPREAD))
     world.register("a2", cpu=100)

@@ -18,7 +18,7 @@ from scheduler.state.apply.placement import checks, plan_apply
 from scheduler.state.results import PlanResult
 from scheduler.state.tables.jobs import JobTable
 from scheduler.state.tables.nodes import NodeTable
-from tests.support.scheduler.scheduler_world import BAD, GIB, SchedulerWorld, job
+from tests.support.scheduler.scheduler_world import BAD, GIB, NODE_FAULT, SchedulerWorld, job
 
 NODES = [f"a{number}" for number in range(8)]
 NAMESPACES = ("default", "other")
@@ -91,6 +91,24 @@ def random_log(seed: int) -> list[bytes]:
     return world.log
 
 
+def log_with_placeholders(seed: int) -> list[bytes]:
+    """Return a log in which services that spread together lose copies, and are then placed on random nodes."""
+    rng, world = Random(seed), SchedulerWorld(*NODES[:3])
+    selector = {"matchLabels": {"app": "a"}}
+    spread = [{"topologyKey": "skerry/node", "maxSkew": 1, "labelSelector": selector}]
+    for priority in range(2):
+        fields = {"name": f"j{priority}", "command": ["/bin/true"], "replicas": 4, "priority": priority}
+        world.submit(resolve_object(fields | {"labels": {"app": "a"}, "topologySpreadConstraints": spread}))
+    for _ in range(12):
+        pending = [job.allocation(ordinal) for job in world.state.store.jobs for ordinal in job.pending.ordinals()]
+        placements = [world.at(allocation, rng.choice(NODES[:3])) for allocation in pending]
+        for allocation, _, _ in world.plan(*placements).placed:
+            if rng.random() < 0.6:
+                world.ends(allocation, NODE_FAULT)
+        world.now_ms += 60_000
+    return world.log
+
+
 def replay(log: list[bytes]) -> tuple[FSM, list[Any]]:
     state = FSM()
     return state, [state.apply(index, 1, entry) for index, entry in enumerate(log, 1)]
@@ -114,6 +132,15 @@ def test_fast_and_slow_apply_agree(monkeypatch: pytest.MonkeyPatch) -> None:
         rejections.update(rejection.code for plan in plans for rejection in plan.refused)
     assert batches_saved > 100
     assert {"topology-spread", "anti-affinity", "node-affinity", "over-quota", "no-free-port"} <= rejections.keys()
+
+
+def test_fast_and_slow_apply_agree_on_the_skew_when_placeholders_are_taken(monkeypatch: pytest.MonkeyPatch) -> None:
+    for seed in range(25):
+        log = log_with_placeholders(seed)
+        with monkeypatch.context() as patch:
+            patch.setattr(plan_apply, "_can_batch", lambda store, job: False)
+            _, expected = replay(log)
+        assert replay(log)[1] == expected, f"seed {seed}"
 
 
 def test_hold_released_earlier_in_the_batch_does_not_block_a_placement() -> None:
