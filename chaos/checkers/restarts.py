@@ -53,11 +53,19 @@ def _due_restarts(trace: Trace) -> Iterator[tuple[Event, float]]:
             submissions.setdefault(event.text("job"), []).append(event)
     for edit in fork_events(trace, "edit"):  # the trace does not have the policy of a provisional version
         submissions.pop(edit.text("job"), None)
+    began_s: dict[AttemptId, list[float]] = {}
+    for event in trace.kind("run"):
+        if event.get("do") == "began":
+            began_s.setdefault(attempt_of(event), []).append(event.t)
+
+    def process_of(event: Event) -> tuple[AttemptId, int, int]:
+        """Return the attempt, the PID and, because PIDs are reused, how many of its processes had begun."""
+        attempt = attempt_of(event)
+        return attempt, event.number("pid"), sum(at_s <= event.t for at_s in began_s.get(attempt, ()))
+
     # The sandboxer traces no `start` for an init container.
-    starts = {
-        (attempt_of(start), start.number("pid")): start for start in trace.kind("run") if start.get("do") == "start"
-    }
-    attempt_numbers = {attempt: start.number("attempt") for (attempt, _), start in starts.items()}
+    starts = {process_of(start): start for start in trace.kind("run") if start.get("do") == "start"}
+    attempt_numbers = {attempt_of(start): start.number("attempt") for start in starts.values()}
     exits = Counter[str]()
     for event in trace.kind("run"):
         if event.get("do") == "exit" and event.mapping("exit").get("status_known") is False:
@@ -67,7 +75,7 @@ def _due_restarts(trace: Trace) -> Iterator[tuple[Event, float]]:
             continue
         allocation, _ = attempt = attempt_of(event)
         exits[allocation] += 1
-        is_main = event.text("container") == MAIN or ((attempt, event.number("pid")) in starts and event.has("code"))
+        is_main = event.text("container") == MAIN or (process_of(event) in starts and event.has("code"))
         versions = submissions.get(allocation.rpartition(".")[0])
         if not is_main or not versions or event.get("why") not in ("exit", "oom"):
             continue
