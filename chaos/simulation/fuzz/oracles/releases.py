@@ -212,10 +212,17 @@ def _is_tied(file: File) -> bool:
     return file["kind"] == "system" or "volumes" in file or "affinity" in file
 
 
+def _began_well(service: Service) -> bool:
+    """Return whether a service's first release works, and had the time to become a stable revision to return to."""
+    first = service.versions[0]
+    stable_s = first.period.start_s + REPORT_S + first.file.get("minReadySeconds", 0)
+    return all(works(version.file) for version in service.versions_during(first.period.start_s, stable_s))
+
+
 def _check_return(history: History, service: Service, ready: Collection[Copy]) -> Iterator[Failure]:
     """Check that the good copies are back at the floor."""
     file = service.file
-    if not works(service.versions[0].file) or _strategy_type(file) != "RollingUpdate":
+    if not _began_well(service) or _strategy_type(file) != "RollingUpdate":
         return
     files = [version.file for version in service.versions]
     replicas = history.replicas(file)

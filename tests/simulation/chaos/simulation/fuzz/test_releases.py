@@ -96,6 +96,13 @@ def test_good_copies_outlast_failed_probes_during_a_bad_release():
         assert run(plan(FIRST, BAD_UPDATE, mishaps=(mishap,)), False).failures == ()
 
 
+def test_release_that_is_replaced_before_it_is_stable_need_not_return():
+    fields = {"replicas": 1, "minReadySeconds": 2}
+    first, bad_update = submit(UPDATE_MS - 1_000, 1, GOOD, **fields), submit(UPDATE_MS, 2, BROKEN, **fields)
+    with runner() as run:
+        assert run(plan(first, bad_update, scale(4)), False).failures == ()
+
+
 def test_seeds_give_valid_broken_releases_to_every_kind_and_strategy():
     files = [call.job for seed in range(60) for call in draw_releases(seed).load if RELEASE in call.job.get("env", ())]
     for file in files:
