@@ -12,6 +12,7 @@ from contextlib import suppress
 from itertools import count, cycle
 from typing import Any, Final
 
+from agents.connection import reporter
 from chaos.backends import paths
 from chaos.backends.protocols import Api, ApiResponse, NoResponse, NotSent
 from chaos.faults.engine import Engine
@@ -118,7 +119,7 @@ class ServingPhase:
                 await asyncio.sleep(self._bounds.lease_s)  # until then, sessions from before the cut may still count
             report(PROGRESS, await self._check_progress(healthy, node_of))
             await asyncio.sleep(self._bounds.status_s)
-            report(TRUE_STATUS, await self._check_shown_processes())
+            report(TRUE_STATUS, await self._check_shown_processes(latency_s))
             answers = await asyncio.gather(*map(self._sample_status, replicas))
             samples = dict(zip(replicas, answers, strict=True))
             report(TRUE_STATUS, check_readiness(samples))
@@ -200,7 +201,7 @@ class ServingPhase:
 
     # -- status ---------------------------------------------------------------------------------
 
-    async def _check_shown_processes(self) -> str:
+    async def _check_shown_processes(self, latency_s: float) -> str:
         """Check that no attempt stays `running` without a process. The probes have exited during the fault."""
         suspects = missing_processes(self._newest_state(), self._cluster.processes())
 
@@ -209,7 +210,9 @@ class ServingPhase:
             suspects[:] = [key for key in suspects if key in missing]
             return f"{suspects[0][0]} is shown as running, but has no process" if suspects else ""
 
-        return await self._eventually(check, self._bounds.progress_s)
+        # A knob may leave room for only one report in a message, and each message waits for the commit of the last.
+        backlog_s = len(suspects) // reporter.REPORTS_MAX * ROUND_TRIPS_MAX * 2 * latency_s
+        return await self._eventually(check, self._bounds.progress_s + backlog_s)
 
     async def _sample_status(self, replica: str) -> list[StatusSample]:
         """Ask a replica several times, because a claim may have been true until just before it was tested."""
