@@ -29,7 +29,7 @@ PLACE: Final = "stop-needs-place"
 CHECKERS: Final = (FLOOR, SCALE_DOWN, RETURN, CANARY, FINISH, STATUS, PLACE)
 
 ORDER_S: Final = 1.0
-"""Without a fault, a node carries out an order to stop within this time."""
+"""Without a fault, a node carries out an order to start or stop within this time."""
 OUTAGE_S: Final = 11.0
 """Status must name a service that has had no ready copy for this long."""
 
@@ -215,7 +215,7 @@ def _is_tied(file: File) -> bool:
 def _began_well(service: Service) -> bool:
     """Return whether a service's first release works, and had the time to become a stable revision to return to."""
     first = service.versions[0]
-    stable_s = first.period.start_s + REPORT_S + first.file.get("minReadySeconds", 0)
+    stable_s = first.period.start_s + ORDER_S + first.file.get("minReadySeconds", 0)
     return all(works(version.file) for version in service.versions_during(first.period.start_s, stable_s))
 
 
