@@ -267,16 +267,20 @@ class _Server(CountingServer):
     Attributes:
         open: The connections that are not closed yet.
         idle: The connections without a request in progress, in the order in which they became idle.
+        is_closed: Whether the listener has begun to close.
     """
 
     def __init__(self, handler: Handler, *, handler_cancellation: bool) -> None:
         super().__init__(handler, handler_cancellation=handler_cancellation)
         self.open: dict[Any, None] = {}
         self.idle: dict[Any, None] = {}
+        self.is_closed = False
 
     def connection_made(self, handler: web.RequestHandler, transport: asyncio.Transport) -> None:
         super().connection_made(handler, transport)
         self.open[handler] = self.idle[handler] = None
+        if self.is_closed:  # accepted just before, but too late for `shutdown`, so it would be served forever
+            transport.abort()
 
     def connection_lost(self, handler: web.RequestHandler, exc: BaseException | None = None) -> None:
         super().connection_lost(handler, exc)
@@ -341,6 +345,7 @@ class Listener:
         self.stop_accepting()
         if self._acceptor is not None:
             self._acceptor.close()
+        self._web.is_closed = True
         self._web.pre_shutdown()
         await self._web.shutdown(SHUTDOWN_S)
         self._sweeper = self._server = None

@@ -207,7 +207,8 @@ class PeerTransport:
         assert not self._running, "the transport can only run once"
         self._running = True
         try:
-            async with self._network.client() as client:
+            # A refused connection is not kept, because the peer's address may lead to another process next time.
+            async with self._network.client(reuse=False) as client:
                 self._context.client = client
                 await self._run_links()
         finally:

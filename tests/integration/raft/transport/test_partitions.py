@@ -7,6 +7,7 @@ import asyncio
 import pytest
 
 from cluster.errors import PeerUnreachable
+from raft.transport.framing import STOPPING
 from testbed.polling import eventually
 from tests.support.budget import sample
 from tests.support.clusters.transport_cluster import Member, append, both_up, pair
@@ -137,3 +138,20 @@ async def test_hanging_dials_during_a_cut_stay_bounded():
         await asyncio.gather(flows(one, two, 10_000), flows(two, one, 20_000))
         await eventually(lambda: not one.links._links["n2"]._attempts, "the other attempts were given up")
         await eventually(lambda: two.links._acceptor.count("n1") == 1, "one link remains at the peer")
+
+
+async def test_link_recovers_when_its_address_no_longer_leads_to_the_process_that_refused_it() -> None:
+    async with pair() as (one, two, _):
+        await both_up(one, two)
+        await two.links.close()  # its listener now refuses links
+        await eventually(lambda: one.links._links["n2"].down_reason == STOPPING, "n1 is refused")
+        assert two.listener is not None
+        two.listener.stop_accepting()
+        successor = Member("n2")
+        successor.port = two.port
+        await successor.listen_first()
+        successor.start({"n1": f"127.0.0.1:{one.port}"})
+        try:
+            await both_up(one, successor)
+        finally:
+            await successor.stop()
