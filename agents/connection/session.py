@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
+from functools import partial
 from typing import Any, Protocol
 
 import structlog
@@ -109,6 +110,10 @@ CONNECTIONS_MAX = 4
 
 Conditions = tuple[tuple[Taint, ...], str, str]
 """The parts of a hello that can change during a session: the node's taints, problems and address."""
+
+
+Reach = Callable[[Goodbye], Awaitable[bool]]
+"""Connects to the replica that a redirect names, and returns whether that worked."""
 
 
 class SessionHandler(Protocol):
@@ -214,6 +219,7 @@ class Session:
         """Large replies enter the connection's buffer one at a time, so that a heartbeat never follows many."""
         self._exec_slots = SharedSlots(EXEC_REQUESTS_MAX)
         self._open_probe_requests = 0
+        self._is_moving = False
         self._value_requests: dict[int, asyncio.Future[ValuesReply]] = {}
         self._value_requests_sent = 0
         self._replica = ""
@@ -261,19 +267,20 @@ class Session:
         self._tracer.emit("conn", peer=response.replica, what="opened", why="session")
         log.info("session opened", replica=response.replica, address=self._peer, leader=response.leader)
 
-    async def run(self, *, heartbeat_s: float, confirm_timeout_s: float, rng: Rng) -> None:
+    async def run(self, *, heartbeat_s: float, confirm_timeout_s: float, rng: Rng, reach: Reach | None = None) -> None:
         """Run the session until it ends. Always raises: `SessionLost` if the connection or replica failed.
 
         Args:
             heartbeat_s: Heartbeat interval. Capped at a sixth of the lease.
             confirm_timeout_s: How long to go without a confirmed heartbeat. 0 means a third of the lease.
             rng: Spreads the heartbeats of a large cluster over their interval.
+            reach: Called for an optional redirect, which ends the session only if the call returns True.
         """
         self._confirmed_ns = self._handler.now_ns()
         reason = "closed by this agent"
         try:
             async with asyncio.TaskGroup() as tasks:
-                tasks.create_task(self._read_loop(tasks))
+                tasks.create_task(self._read_loop(tasks, reach))
                 tasks.create_task(self._heartbeat_loop(heartbeat_s, confirm_timeout_s, rng))
                 tasks.create_task(self._status_loop())
         except BaseExceptionGroup as group:
@@ -309,7 +316,7 @@ class Session:
                 await self._send(Goodbye(reason))
         await _close_channel(self._channel)
 
-    async def _read_loop(self, tasks: asyncio.TaskGroup) -> None:
+    async def _read_loop(self, tasks: asyncio.TaskGroup, reach: Reach | None = None) -> None:
         while True:
             message = await self._receive()
             if isinstance(message, Desired | HeartbeatConfirmed) and message.committed_status:
@@ -335,10 +342,25 @@ class Session:
                 case SessionRefused():
                     raise SessionLost(f"{self._replica} ended the session: {message.message}")
                 case Goodbye():
-                    why = f"{self._replica} closed the session: {message.why}"
-                    raise SessionLost(why, owner=message.owner, owner_address=message.address, goodbye=True)
+                    self._on_goodbye(message, tasks, reach)
                 case _:
                     raise BadFrame(f"{self._replica} sent {type(message).__name__} in a session")
+
+    def _on_goodbye(self, goodbye: Goodbye, tasks: asyncio.TaskGroup, reach: Reach | None) -> None:
+        if not goodbye.is_optional or reach is None:
+            raise self._ended_by(goodbye)
+        if not self._is_moving:
+            self._is_moving = True
+            tasks.create_task(self._try_to_move(goodbye, reach))
+
+    async def _try_to_move(self, goodbye: Goodbye, reach: Reach) -> None:
+        if await reach(goodbye):
+            raise self._ended_by(goodbye)
+        self._is_moving = False
+
+    def _ended_by(self, goodbye: Goodbye) -> SessionLost:
+        why = f"{self._replica} closed the session: {goodbye.why}"
+        return SessionLost(why, owner=goodbye.owner, owner_address=goodbye.address, goodbye=True)
 
     async def _heartbeat_loop(self, heartbeat_s: float, configured_timeout_s: float, rng: Rng) -> None:
         """Send heartbeats. Raise SessionLost if they go unconfirmed, so that another replica can renew the lease.
@@ -543,18 +565,20 @@ async def dial(
     path: str = SESSION_PATH,
     turn: asyncio.Lock | None = None,
     connect_s: float = DIAL_TIMEOUT_S,
+    channel: Channel | None = None,
 ) -> Session:
     """Open a session with the replica at `address` (``host:port``) and complete the handshake.
 
     `connect_s` limits the WebSocket upgrade, and `slack_s` extends the handshake's timeout. Dials that share `turn`
-    connect in parallel, but say hello one at a time.
+    connect in parallel, but say hello one at a time. `channel` is an unused connection to `address`, if one exists.
 
     Raises:
         SessionRejected: The replica rejected the session.
         SessionLost: The replica is unreachable or violated the protocol.
         SkerryError: Raised by `SessionHandler.on_accepted`.
     """
-    channel = await _upgrade(client, address, token, path, connect_s)
+    if channel is None:
+        channel = await _upgrade(client, address, token, path, connect_s)
     session = Session(channel, address, handler, tracer)
     try:
         async with turn or contextlib.nullcontext(), asyncio.timeout(HELLO_TIMEOUT_S + slack_s):
@@ -663,19 +687,24 @@ class ReplicaRotation:
         self._index_of[replica] = self._index
 
     def redirected(self, replica: str, address: str = "") -> float:
-        """Follow a redirect to `replica`, which owns this node, and return the backoff in seconds.
+        """Follow a redirect to `replica`, which owns this node, and return the backoff in seconds."""
+        index = self._replicas.index(self.target_of(replica, address))
+        backoff_s = self._advance(fatal=False)
+        self._index = index
+        return backoff_s
+
+    def target_of(self, replica: str, address: str) -> str:
+        """Return the address to dial for a redirect to `replica`.
 
         `address` is where the other replicas reach it. If this agent knows neither that nor another address of it,
         pick the next address that is not known to belong to another replica.
         """
-        backoff_s = self._advance(fatal=False)
         known = self._find(replica, address)
         if known is None:
             others = self._index_of.values()
-            rest = [(self._index + step) % len(self._replicas) for step in range(len(self._replicas))]
-            known = next((index for index in rest if index not in others), self._index)
-        self._index = known
-        return backoff_s
+            rest = [(self._index + 1 + step) % len(self._replicas) for step in range(len(self._replicas))]
+            known = next((index for index in rest if index not in others), rest[0])
+        return self._replicas[known]
 
     def prefer(self, replica: str, address: str) -> None:
         """Dial `replica` next, if this agent knows an address of it. Call it after `failed`."""
@@ -771,6 +800,8 @@ class Dialer:
         self._session: Session | None = None
         self._interrupt: asyncio.Timeout | None = None
         self._hurry_to = ""
+        self._reached: tuple[str, Channel] | None = None
+        """The address and the connection for the next session, opened while the previous one still ran."""
         self._lease_end_ns = 0
         self.online, self.offline = asyncio.Event(), asyncio.Event()
         """Exactly one of them is set: `online` while a session is open."""
@@ -835,20 +866,26 @@ class Dialer:
 
     async def _run_session(self, client: Client, heartbeat_s: float, confirm_timeout_s: float) -> float:
         """Dial and run one session. Return the backoff in seconds before the next one."""
+        channel = await self._take_reached()
         address = self._rotation.address
         busy_s = self._rotation.spread_s / DIAL_SLACK_DIVISOR
         slack_s = max(self._rotation.slack_s, busy_s)
         connect_s = DIAL_TIMEOUT_S + busy_s
         session: Session | None = None
         try:
-            dialing = dial(client, address, self._token, self._handler, self._tracer, slack_s, connect_s=connect_s)
+            dialing = dial(
+                client, address, self._token, self._handler, self._tracer, slack_s, connect_s=connect_s, channel=channel
+            )
             session = await _with_hard_timeout(dialing, address, DIAL_HARD_TIMEOUT_S + slack_s + busy_s)
             self._rotation.accepted(session.replica)
             self._session = session
             self.offline.clear()
             self.online.set()
             try:
-                await session.run(heartbeat_s=heartbeat_s, confirm_timeout_s=confirm_timeout_s, rng=self._rng)
+                reach = partial(self._reach, client, session)
+                await session.run(
+                    heartbeat_s=heartbeat_s, confirm_timeout_s=confirm_timeout_s, rng=self._rng, reach=reach
+                )
             finally:
                 self._rotation.spread_s = session.spread_s
                 self._lease_end_ns = max(self._lease_end_ns, session.lease_end_ns)
@@ -880,6 +917,28 @@ class Dialer:
             if session is not None:
                 await session.goodbye("closed by the agent")
         raise AssertionError("a session only ends by an exception")
+
+    async def _reach(self, client: Client, session: Session, redirect: Goodbye) -> bool:
+        """Open the connection for the next session while `session` still renews the lease. Implements `Reach`."""
+        address = self._rotation.target_of(redirect.owner, redirect.address)
+        connect_s = DIAL_TIMEOUT_S + session.spread_s / DIAL_SLACK_DIVISOR
+        try:
+            self._reached = address, await _upgrade(client, address, self._token, SESSION_PATH, connect_s)
+        except (SessionLost, SessionRejected) as error:
+            self._tracer.emit("conn", peer=address, what="refused", why=error.message)
+            log.info("redirect not followed", replica=redirect.owner, address=address, why=error.message)
+            return False
+        return True
+
+    async def _take_reached(self) -> Channel | None:
+        """Return the connection that `_reach` opened, if it leads to the replica to dial now."""
+        if self._reached is None:
+            return None
+        (address, channel), self._reached = self._reached, None
+        if address == self._rotation.address:
+            return channel
+        await _close_channel(channel)
+        return None
 
     def _lease_left_s(self) -> float:
         return (self._lease_end_ns - self._handler.now_ns()) / 1e9

@@ -492,6 +492,8 @@ class Goodbye(Struct, frozen=True, gc=False, array_like=True, tag=11):
     """In a redirect, the owner's link address. The agent dials it only if it knows it as a replica's."""
     owner: str = ""
     """In a redirect, the replica that owns the node's shard."""
+    is_optional: bool = False
+    """The replica keeps serving the session. The agent closes it once it has a connection to `owner`."""
 
 
 SessionMessage = (

@@ -1,7 +1,8 @@
 """Redirect agents to the replica that owns their node's shard.
 
 This is only a preference: any replica can serve any node. A session is redirected after `REDIRECT_AFTER_S` if the owner
-is reachable. An agent that comes back probably cannot reach its owner, so the delay doubles each time.
+is reachable. The agent keeps the session until it has a connection to the owner, because a failed dial could cost its
+lease. An agent that stays or comes back probably cannot reach its owner, so the delay doubles each time.
 
 In a large cluster, moving every session would take minutes of CPU time. A replica there only sheds the sessions that
 exceed its share, and sends them to the peer with the most room. A replica without a shard, such as the leader of many
@@ -57,6 +58,10 @@ class Closable(Protocol):
         """Send `Goodbye` and close."""
         ...
 
+    async def ask_to_move(self, reason: str, address: str, owner: str) -> None:
+        """Send an optional `Goodbye`, and keep serving the session."""
+        ...
+
 
 async def end_sessions(sessions: Sequence[Closable], reason: str, *, timeout_s: float | None = None) -> None:
     """End sessions, a few in each event loop iteration. `timeout_s` applies to each, so none is left out."""
@@ -78,7 +83,7 @@ class RedirectPolicy:
 
     def __init__(self) -> None:
         self._since: dict[str, tuple[object, float]] = {}
-        """Node to (session, time first seen in seconds)."""
+        """Node to (session, time in seconds when it was first seen or last redirected)."""
         self._redirected: dict[str, tuple[str, int]] = {}
         """Node to (owner it was redirected to, number of redirects)."""
 
@@ -110,6 +115,7 @@ class RedirectPolicy:
             times = times if before == owner else 0
             if now_s - known[1] >= min(REDIRECT_AFTER_S * 2.0 ** min(times, 16), REDIRECT_AFTER_S_MAX):
                 self._redirected[node] = (owner, times + 1)
+                self._since[node] = (session, now_s)
                 redirects.append((node, owner))
                 if len(redirects) >= limit:
                     break
@@ -269,8 +275,8 @@ class Redirector:
         async with asyncio.TaskGroup() as group:
             for node, replica in redirects:
                 self._reconnect_by_s[node] = self._now_s() + RECONNECT_S
-                reason = self._reason(node, replica)
-                group.create_task(sessions[node].end(reason, self._address_of(replica), replica))
+                redirect = sessions[node].end if self.is_draining else sessions[node].ask_to_move
+                group.create_task(redirect(self._reason(node, replica), self._address_of(replica), replica))
                 await asyncio.sleep(REDIRECT_INTERVAL_S)
 
     def _reason(self, node: str, replica: str) -> str:

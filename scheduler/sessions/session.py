@@ -180,6 +180,11 @@ class AgentSession:
         """Send `Goodbye` and close the connection, which makes `serve` return."""
         await self._connection.goodbye(reason, address, owner)
 
+    async def ask_to_move(self, reason: str, address: str, owner: str) -> None:
+        """Ask the agent to move to `owner`, and serve it until it has."""
+        with contextlib.suppress(SessionLost):  # the connection is closed then
+            await self._connection.send(Goodbye(reason, address, owner, is_optional=True))
+
     async def _read(self) -> str:
         """Receive messages until the session ends and return the reason."""
         self.stream.start()

@@ -22,7 +22,8 @@ class Replica:
 
     def __init__(self, count: int, **overrides: Any) -> None:
         nodes = [f"a{number}" for number in range(count)]
-        self.sessions = {node: SimpleNamespace(end=partial(self._end, node)) for node in nodes}
+        ends = {node: partial(self._end, node) for node in nodes}
+        self.sessions = {node: SimpleNamespace(end=end, ask_to_move=end) for node, end in ends.items()}
         self.sent_to = Counter[str]()
         self.redirector = Redirector(
             sessions=lambda: self.sessions,

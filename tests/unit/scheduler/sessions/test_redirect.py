@@ -57,6 +57,12 @@ def test_returning_agent_is_redirected_with_capped_exponential_backoff() -> None
     )
 
 
+def test_agent_that_stays_is_asked_again_with_the_same_backoff() -> None:
+    policy, held = RedirectPolicy(), {"a1": object()}
+    asked_s = [now_s for now_s in range(2000) if policy.due(held, owner_is_n2, ["n2"], now_s)]
+    assert [after - at for at, after in pairwise([0, *asked_s])] == [10, 20, 40, 80, 160, 320, 640, 640]
+
+
 def test_large_shard_is_redirected_in_batches() -> None:
     policy, held = RedirectPolicy(), {f"a{number}": object() for number in range(120)}
     policy.due(held, owner_is_n2, ["n2"], 0.0)
@@ -73,7 +79,7 @@ def test_the_goodbye_names_the_owner() -> None:
     class Session:
         said = ""
 
-        async def end(self, reason: str, address: str = "", owner: str = "") -> None:
+        async def ask_to_move(self, reason: str, address: str = "", owner: str = "") -> None:
             self.said = owner
 
     async def main() -> None:
@@ -96,7 +102,7 @@ def test_redirects_are_spaced_out() -> None:
     ended_s: list[float] = []
 
     class Session:
-        async def end(self, reason: str, address: str = "", owner: str = "") -> None:
+        async def ask_to_move(self, reason: str, address: str = "", owner: str = "") -> None:
             ended_s.append(asyncio.get_running_loop().time())
             await asyncio.sleep(60.0)  # its agent's machine hangs
 
@@ -141,7 +147,7 @@ def test_agent_with_unknown_owner_address_tries_unidentified_addresses() -> None
 
 @pytest.mark.parametrize(("share", "redirects"), [(200, True), (240, True), (280, False)])
 def test_replica_of_a_large_cluster_redirects_only_beyond_its_share(share: int, redirects: bool) -> None:
-    held = {f"a{number}": Mock(end=AsyncMock()) for number in range(300)}
+    held = {f"a{number}": Mock(ask_to_move=AsyncMock()) for number in range(300)}
 
     async def main() -> None:
         now_s = asyncio.get_running_loop().time
@@ -153,11 +159,11 @@ def test_replica_of_a_large_cluster_redirects_only_beyond_its_share(share: int, 
         task.cancel()
 
     run_virtually(main())
-    assert any(session.end.called for session in held.values()) == redirects
+    assert any(session.ask_to_move.called for session in held.values()) == redirects
 
 
 def test_redirects_wait_while_many_nodes_lack_a_session() -> None:
-    session, disconnected = Mock(end=AsyncMock()), Mock(return_value=1000)
+    session, disconnected = Mock(ask_to_move=AsyncMock()), Mock(return_value=1000)
 
     async def main() -> None:
         redirector = Redirector(
@@ -169,10 +175,10 @@ def test_redirects_wait_while_many_nodes_lack_a_session() -> None:
         )
         task = asyncio.create_task(redirector.run())
         await asyncio.sleep(REDIRECT_AFTER_S + 3.0)
-        assert not session.end.called
+        assert not session.ask_to_move.called
         disconnected.return_value = 3
         await asyncio.sleep(REDIRECT_AFTER_S + 3.0)
-        assert session.end.called
+        assert session.ask_to_move.called
         task.cancel()
 
     run_virtually(main())

@@ -1,0 +1,49 @@
+"""A redirect is only a preference, so an agent keeps its session until it has reached the other replica."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from agents.connection.session import DIAL_TIMEOUT_S
+from chaos.simulation.net.links import CUT
+from chaos.simulation.world import World
+from chaos.trace.events import trace_of
+from cluster.faults.effects import LinkEffect
+from scheduler.sessions.redirect import REDIRECT_AFTER_S
+from testbed.sim.settings import REPLICAS, quiet
+from tests.support.sim.cluster import SimCluster
+
+
+@pytest.fixture
+def cluster() -> Iterator[SimCluster]:
+    with quiet(), World(1) as world:
+        cluster = SimCluster(world, nodes=6)
+        world.run_for(REDIRECT_AFTER_S / 2)
+        yield cluster
+
+
+def sessions_of(cluster: SimCluster, node: str) -> list[str]:
+    """Return the replica of each session that the node has opened."""
+    events = trace_of(cluster.world.recording.records_by_process).kind("conn")
+    return [event.text("peer") for event in events if event.n == node and event.text("what") == "opened"]
+
+
+@pytest.mark.parametrize("effect", [CUT, LinkEffect(latency_ms=int(1000 * DIAL_TIMEOUT_S))], ids=["cut", "slow"])
+def test_agent_stays_until_it_reaches_its_owner(cluster: SimCluster, effect: LinkEffect) -> None:
+    before = {node: sessions_of(cluster, node) for node in cluster.nodes}
+    others = [(node, replica) for node in cluster.nodes for replica in REPLICAS if replica != before[node][-1]]
+    cluster.submit("db", "/bin/sleep", "3600", kind="system", on_disconnect="stop")
+    cluster.until(lambda: len(cluster.running()) == len(cluster.nodes))
+    running = cluster.running()
+
+    cluster.world.network.impair("others", others, effect)
+    cluster.world.run_for(2 * REDIRECT_AFTER_S)
+    assert cluster.running() == running
+    assert {node: sessions_of(cluster, node) for node in cluster.nodes} == before
+
+    cluster.heal()
+    cluster.world.run_for(2 * REDIRECT_AFTER_S)
+    assert cluster.running() == running
+    assert any(sessions_of(cluster, node) != before[node] for node in cluster.nodes), "the redirect is repeated"
