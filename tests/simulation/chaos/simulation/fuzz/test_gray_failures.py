@@ -55,3 +55,11 @@ def test_mutation_is_caught_by_its_oracle(name, failure):
 @pytest.mark.slow
 def test_process_that_is_shown_as_running_must_exist():
     assert "is shown as running, but has no process" in violated(HUNG_FOLLOWER, "exit-not-shown")["true-status"]
+
+
+@pytest.mark.slow
+def test_backlog_of_reports_does_not_excuse_a_missing_process(monkeypatch):
+    monkeypatch.setattr("agents.connection.reporter.REPORTS_MAX", 1)
+    slow_leader = Impairment("delay", 0, latency_ms=400)
+    assert violated(slow_leader) == {}
+    assert "is shown as running, but has no process" in violated(slow_leader, "exit-not-shown")["true-status"]

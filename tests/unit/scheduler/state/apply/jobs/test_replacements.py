@@ -1102,6 +1102,18 @@ def test_place_that_a_copy_leaves_does_not_count_for_its_skew() -> None:
     assert [rejection.code for rejection in applied.refused] == ["topology-spread"]
 
 
+def test_place_that_a_copy_takes_from_a_lower_priority_no_longer_counts_for_its_skew() -> None:
+    rule = {"labelSelector": {"matchLabels": {"app": "a"}}, "topologyKey": "skerry/node", "maxSkew": 1}
+    together = {"labels": {"app": "a"}, "topologySpreadConstraints": [rule]}
+    world = Cluster(spec("low", **together))
+    world.register("a2", cpu=4000)
+    world.register("a1", cpu=1000, boot="b2")
+    world.submit(spec(replicas=4, priority=1, **together))
+    nodes = ["a2", "a1", "a2", "a2"]  # a1 has room for only one copy
+    applied = world.plan(*(world.at(f"default/web.{ordinal}", node) for ordinal, node in enumerate(nodes)))
+    assert [(one.allocation, one.code) for one in applied.refused] == [("default/web.3", "topology-spread")]
+
+
 def test_gang_member_returns_although_a_full_node_has_raised_its_skew() -> None:
     world = Cluster(spec(cpu=300, **KINDS["gang"], **SPREAD))
     world.register("a2", cpu=100)
