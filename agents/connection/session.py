@@ -656,6 +656,7 @@ class ReplicaRotation:
         self._rejections = 0
         self._ever_accepted = False
         self._silent_addresses: set[str] = set()
+        self._failed_redirects = 0
         self._index_of: dict[str, int] = {}
         """Replica ID -> index of its address in `_replicas`."""
 
@@ -697,14 +698,18 @@ class ReplicaRotation:
         """Return the address to dial for a redirect to `replica`.
 
         `address` is where the other replicas reach it. If this agent knows neither that nor another address of it,
-        pick the next address that is not known to belong to another replica.
+        pick an address that is not known to belong to another replica: a different one after each `redirect_failed`.
         """
         known = self._find(replica, address)
         if known is None:
-            others = self._index_of.values()
             rest = [(self._index + 1 + step) % len(self._replicas) for step in range(len(self._replicas))]
-            known = next((index for index in rest if index not in others), rest[0])
+            candidates = [index for index in rest if index not in self._index_of.values()] or rest
+            known = candidates[self._failed_redirects % len(candidates)]
         return self._replicas[known]
+
+    def redirect_failed(self) -> None:
+        """Record that the target of a redirect could not be reached."""
+        self._failed_redirects += 1
 
     def prefer(self, replica: str, address: str) -> None:
         """Dial `replica` next, if this agent knows an address of it. Call it after `failed`."""
@@ -897,7 +902,8 @@ class Dialer:
             owner = str(error.details.get("owner", ""))
             if owner:
                 log.info("reconnecting", replica=owner, address=address, why=error.message)
-                return self._rotation.redirected(owner, str(error.details.get("owner_address", "")))
+                backoff_s = self._rotation.redirected(owner, str(error.details.get("owner_address", "")))
+                return 0.0 if self._reached else backoff_s  # a replica that has just answered may fail meanwhile
             log.warning("session lost" if session else "replica unreachable", address=address, why=error.message)
             if error.details.get("is_silent"):
                 self._rotation.timed_out()
@@ -925,6 +931,7 @@ class Dialer:
         try:
             self._reached = address, await _upgrade(client, address, self._token, SESSION_PATH, connect_s)
         except (SessionLost, SessionRejected) as error:
+            self._rotation.redirect_failed()
             self._tracer.emit("conn", peer=address, what="refused", why=error.message)
             log.info("redirect not followed", replica=redirect.owner, address=address, why=error.message)
             return False

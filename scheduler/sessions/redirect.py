@@ -24,6 +24,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import zlib
+from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from itertools import cycle, islice
 from typing import Protocol
@@ -175,7 +176,8 @@ class Redirector:
         self._targets = targets
         self._now_s = now_s
         self._policy = RedirectPolicy()
-        self._reconnect_by_s: dict[str, float] = {}
+        self._moves: dict[str, tuple[str, float]] = {}
+        """Node to (replica it was redirected to, time in seconds by which it should have a session again)."""
         self._peers = peers
         self._fallbacks: list[tuple[str, str]] = []
         """Each peer's ID and address, once for each percent of this replica's sessions that it should get."""
@@ -202,7 +204,7 @@ class Redirector:
     def reconnecting(self) -> tuple[str, ...]:
         """Return the nodes that were just redirected, and may not have their next session yet."""
         now_s = self._now_s()
-        return tuple(node for node, by_s in self._reconnect_by_s.items() if now_s < by_s)
+        return tuple(node for node, (_, by_s) in self._moves.items() if now_s < by_s)
 
     async def run(self) -> None:
         """Redirect sessions until cancelled."""
@@ -210,7 +212,7 @@ class Redirector:
         while True:
             if len(redirects) < REDIRECTS_MAX:  # a full batch has taken as long as a poll
                 await asyncio.sleep(POLL_S)
-            self._reconnect_by_s = {node: self._reconnect_by_s[node] for node in self.reconnecting()}
+            self._moves = {node: self._moves[node] for node in self.reconnecting()}
             if self._is_left_behind():
                 redirects = ()
                 await self._shed_sessions()
@@ -222,16 +224,20 @@ class Redirector:
 
     async def _due_redirects(self, room: Mapping[str, int]) -> list[tuple[str, str]]:
         """Return the (node, replica) pairs to redirect now."""
-        share = self._share()
-        is_balanced = share > LARGE_SHARE and len(self._sessions()) <= SHARE_TOLERANCE * share
+        share, sessions = self._share(), self._sessions()
+        dialing = Counter(replica for node, (replica, _) in self._moves.items() if node in sessions)
+        staying = len(sessions) - dialing.total()
+        is_balanced = share > LARGE_SHARE and staying <= SHARE_TOLERANCE * share
         if is_balanced or self.is_draining:
-            self._policy.drop_closed(self._sessions())
+            self._policy.drop_closed(sessions)
             return []
         targets = () if self._must_wait() else self._targets()
         if share > LARGE_SHARE:
+            # A peer that the agents cannot reach remains the emptiest, and must not keep them from the others.
+            room = {peer: room[peer] - dialing[peer] for peer in room if dialing[peer] < REDIRECTS_MAX}
             emptiest = max((peer for peer in room if room[peer] > 0), key=room.__getitem__, default=None)
             # Any more would overfill the peer or leave room here, and the sessions would come back.
-            limit = min(REDIRECTS_MAX, max(room.values(), default=0), len(self._sessions()) - round(share))
+            limit = min(REDIRECTS_MAX, max(room.values(), default=0), staying - round(share))
             return self._policy.due(self._sessions(), lambda _: emptiest, targets, self._now_s(), limit)
         if len(self._sessions()) > UNDRAINED_MAX:  # a draining owner must not get its agents back
             targets = list(await self._admitting(targets))
@@ -274,7 +280,7 @@ class Redirector:
         sessions = {node: self._sessions()[node] for node, _ in redirects}
         async with asyncio.TaskGroup() as group:
             for node, replica in redirects:
-                self._reconnect_by_s[node] = self._now_s() + RECONNECT_S
+                self._moves[node] = replica, self._now_s() + RECONNECT_S
                 redirect = sessions[node].end if self.is_draining else sessions[node].ask_to_move
                 group.create_task(redirect(self._reason(node, replica), self._address_of(replica), replica))
                 await asyncio.sleep(REDIRECT_INTERVAL_S)

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import pairwise
 
 import pytest
 
-from agents.connection.session import DIAL_TIMEOUT_S
+from agents.connection.session import BACKOFF_INITIAL_S, DIAL_TIMEOUT_S
 from chaos.simulation.net.links import CUT
 from chaos.simulation.world import World
 from chaos.trace.events import trace_of
@@ -47,3 +48,13 @@ def test_agent_stays_until_it_reaches_its_owner(cluster: SimCluster, effect: Lin
     cluster.world.run_for(2 * REDIRECT_AFTER_S)
     assert cluster.running() == running
     assert any(sessions_of(cluster, node) != before[node] for node in cluster.nodes), "the redirect is repeated"
+
+
+def test_agent_says_hello_as_soon_as_it_has_left(cluster: SimCluster) -> None:
+    """A replica that fails before the hello costs the agent `HELLO_TIMEOUT_S`, so there must be no backoff."""
+    cluster.world.run_for(REDIRECT_AFTER_S)
+    events = trace_of(cluster.world.recording.records_by_process).kind("conn")
+    by_node = [[event for event in events if event.n == node] for node in cluster.nodes]
+    moves = [(left, opened) for own in by_node for left, opened in pairwise(own) if "owner is " in left.text("why")]
+    assert moves
+    assert all(opened.text("what") == "opened" and opened.t - left.t < BACKOFF_INITIAL_S / 2 for left, opened in moves)

@@ -118,3 +118,35 @@ def test_replica_keeps_its_share_and_does_not_overfill_a_peer() -> None:
         replica = Replica(140, share=lambda: 110, admitting=AsyncMock(return_value={"n2": room}))
         run_virtually(replica.run_for(60))
         assert replica.sent_to == {"n2": moved}
+
+
+class SlowAgents(Replica):
+    """Agents that stay until they have reached the other replica, which takes `dial_s`. They never reach n4."""
+
+    def __init__(self, count: int, share: int, room: dict[str, int], dial_s: float) -> None:
+        super().__init__(count, share=lambda: share, admitting=self._room)
+        self._first_room, self._dial_s = room, dial_s
+        self.sessions = {node: SimpleNamespace(ask_to_move=partial(self._ask, node)) for node in self.sessions}
+
+    async def _room(self, peers: object) -> dict[str, int]:
+        return {peer: room - self.sent_to[peer] for peer, room in self._first_room.items()}
+
+    async def _ask(self, node: str, reason: str, address: str, replica: str) -> None:
+        if replica != "n4":
+            asyncio.get_running_loop().call_later(self._dial_s, self._move, node, replica)
+
+    def _move(self, node: str, replica: str) -> None:
+        del self.sessions[node]
+        self.sent_to[replica] += 1
+
+
+def test_agents_that_are_still_dialing_count_as_moved() -> None:
+    replica = SlowAgents(600, share=200, room={"n2": 200, "n3": 200}, dial_s=1.9)
+    run_virtually(replica.run_for(60))
+    assert replica.sent_to == {"n2": 200, "n3": 200}
+
+
+def test_peer_that_agents_cannot_reach_does_not_keep_them_from_the_others() -> None:
+    replica = SlowAgents(6000, share=2000, room={"n2": 2000, "n4": 2000}, dial_s=0.1)
+    run_virtually(replica.run_for(90))
+    assert replica.sent_to == {"n2": 2000}

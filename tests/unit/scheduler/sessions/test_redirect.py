@@ -145,6 +145,16 @@ def test_agent_with_unknown_owner_address_tries_unidentified_addresses() -> None
     assert rotation.address not in seen
 
 
+def test_agent_that_stays_tries_each_unidentified_address() -> None:
+    rotation = ReplicaRotation(("h1:1", "h2:1", "h3:1"), SeededRng(4))
+    rotation.accepted("x")
+    tried = {rotation.address}
+    for _ in range(2):
+        tried.add(rotation.target_of("z", "elsewhere:1"))
+        rotation.redirect_failed()
+    assert len(tried) == 3
+
+
 @pytest.mark.parametrize(("share", "redirects"), [(200, True), (240, True), (280, False)])
 def test_replica_of_a_large_cluster_redirects_only_beyond_its_share(share: int, redirects: bool) -> None:
     held = {f"a{number}": Mock(ask_to_move=AsyncMock()) for number in range(300)}
