@@ -70,7 +70,7 @@ class Places:
         self.vacated: dict[str, Attempt] = {}
         """By allocation, the attempt that has ended and has no successor yet."""
         self.left_behind: list[Attempt] = []
-        """The ended attempts whose successors went to other nodes. Their siblings may still get their places."""
+        """The ended attempts whose successors went to other nodes. Siblings that wait or must grow may get their places."""
         self.nominations: dict[str, tuple[Job, str]] = {}
         """By allocation, its job and the node on which it waits for victims."""
         self._forfeited: set[Attempt] = set()
@@ -138,7 +138,8 @@ class Places:
             own = self.vacated.pop(allocation, None)
             if own is not None and own.node != event.text("node"):
                 self.left_behind.append(own)
-            if not any(place.job is job and _is_held(place) for place in self.vacated.values()):
+            lacks_place = any(place.job is job and _is_held(place) for place in self.vacated.values())
+            if not lacks_place and not any(_growth(attempt) > 0 for attempt in job.live):
                 self.left_behind = [place for place in self.left_behind if place.job is not job]
             self._bind(job, event, own or next(iter(lost), None))
             for old in lost:
