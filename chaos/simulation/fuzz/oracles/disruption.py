@@ -64,6 +64,10 @@ class _Stops:
         self._model = model
         self._gave_way: set[Attempt] = set()
         """The attempts that were stopped in favour of another copy."""
+        self._reported: set[tuple[str, int]] = set()
+        """The (allocation, epoch) of each attempt whose node has reported on it."""
+        self._kept: set[str] = set()
+        """The allocations that have kept a copy on a returning node."""
         self._has_faults = False
 
     def check(self, event: Event) -> Iterator[str]:
@@ -74,6 +78,18 @@ class _Stops:
             yield from self._check_stop(self._model.attempt_of(event))
         elif event.k == "place" and event.text("do") == "bind" and not self._has_faults:
             yield from self._check_crash_loop(event)
+        elif event.k == "status":
+            self._reported.update((allocation, epoch) for allocation, epoch, *_ in event.sequence("reports"))
+        elif event.k == "keep" and event.text("do") == "kept":
+            self._excuse_first_guess(event)
+
+    def _excuse_first_guess(self, keep: Event) -> None:
+        """Without a report, no replica knows which copy has started. It may keep the wrong one, but only once."""
+        allocation, kept = keep.text("allocation"), self._model.attempt_of(keep)
+        if kept is not None and kept.was_lost and not kept.has_begun and allocation not in self._kept:
+            unreported = {(allocation, epoch) for epoch in keep.sequence("stopped")} - self._reported
+            self._gave_way.update(self._model.attempts[key] for key in unreported & self._model.attempts.keys())
+        self._kept.add(allocation)
 
     def _check_stop(self, attempt: Attempt | None) -> Iterator[str]:
         if attempt is None or not attempt.is_running or attempt.job.was_available or attempt in self._gave_way:

@@ -70,7 +70,7 @@ class Places:
         self.vacated: dict[str, Attempt] = {}
         """By allocation, the attempt that has ended and has no successor yet."""
         self.left_behind: list[Attempt] = []
-        """The ended attempts whose successors went to other nodes. Siblings that wait or must grow may get their places."""
+        """The ended attempts whose successors went elsewhere. Their places may go to waiting or growing siblings."""
         self.nominations: dict[str, tuple[Job, str]] = {}
         """By allocation, its job and the node on which it waits for victims."""
         self._forfeited: set[Attempt] = set()

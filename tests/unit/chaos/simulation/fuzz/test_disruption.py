@@ -123,6 +123,21 @@ def test_copy_that_was_replaced_before_it_ran_may_be_stopped(starts_late):
     assert ("had not started" in run.problems()) != starts_late
 
 
+@pytest.mark.parametrize(("is_reported", "returns"), [(False, 1), (True, 1), (False, 2)])
+def test_replacement_gives_way_to_a_copy_that_never_ran_only_once_and_before_its_report(is_reported, returns):
+    run = Run()
+    run.submit("late")
+    copy = run.place("late", "a2", starts=False)
+    for _ in range(returns):
+        run.commit("node", do="lost", node="a2", state="lost")
+        replacement = run.place("late", "a1")
+        if is_reported:
+            run.commit("status", node="a1", reports=[[*replacement.values(), 1, "running"]])
+        run.commit("keep", do="kept", job="default/late", stopped=[replacement["epoch"]], **copy)
+        run.stop(replacement)
+    assert ("without a cause" in run.problems()) == (is_reported or returns > 1)
+
+
 @pytest.mark.parametrize("is_pinned", [True, False])
 def test_crash_loop_is_replaced_only_if_it_may_use_another_node(is_pinned):
     run = Run(nodeSelector={"skerry/node": "a1"} if is_pinned else {})
