@@ -120,7 +120,7 @@ class ServingPhase:
             report(PROGRESS, await self._check_progress(healthy, node_of))
             await asyncio.sleep(self._bounds.status_s)
             report(TRUE_STATUS, await self._check_shown_processes(latency_s))
-            answers = await asyncio.gather(*map(self._sample_status, replicas))
+            answers = await asyncio.gather(*(self._sample_status(replica, latency_s) for replica in replicas))
             samples = dict(zip(replicas, answers, strict=True))
             report(TRUE_STATUS, check_readiness(samples))
             cut_peers = [replicas[impairment.peer] for impairment in impairments if impairment.fault == "cut"]
@@ -214,14 +214,15 @@ class ServingPhase:
         backlog_s = len(suspects) // reporter.REPORTS_MAX * ROUND_TRIPS_MAX * 2 * latency_s
         return await self._eventually(check, self._bounds.progress_s + backlog_s)
 
-    async def _sample_status(self, replica: str) -> list[StatusSample]:
+    async def _sample_status(self, replica: str, latency_s: float) -> list[StatusSample]:
         """Ask a replica several times, because a claim may have been true until just before it was tested."""
         samples = []
+        read_s = REQUEST_S + 2 * latency_s  # a read needs a round trip to the leader
         for number in range(SAMPLES):
             await asyncio.sleep(SAMPLE_GAP_S if number else 0)
             status = await self._request(replica, paths.join(paths.STATUS, digest="false"))
             is_ready = await self._request(replica, paths.READINESS) is not None
-            serves_reads = is_ready and await self._request(replica, paths.CONFIG_MAPS) is not None
+            serves_reads = is_ready and await self._request(replica, paths.CONFIG_MAPS, timeout_s=read_s) is not None
             survives = 0 if status is None else status.decode(StatusResponse).survives
             samples.append(StatusSample(survives, is_ready, serves_reads))
         return samples
@@ -273,10 +274,12 @@ class ServingPhase:
             await asyncio.sleep(POLL_S)
         return ""
 
-    async def _request(self, replica: str, path: str, body: Any = None) -> ApiResponse | None:
+    async def _request(
+        self, replica: str, path: str, body: Any = None, *, timeout_s: float = REQUEST_S
+    ) -> ApiResponse | None:
         """Return the response if the request succeeds."""
         with suppress(NotSent, NoResponse):
-            response = await self._api.request(replica, path, body=body, timeout_s=REQUEST_S)
+            response = await self._api.request(replica, path, body=body, timeout_s=timeout_s)
             if response.status in (200, 201):
                 return response
         return None

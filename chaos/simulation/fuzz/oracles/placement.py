@@ -35,7 +35,8 @@ def check_placement(state: FSM, reachable: Collection[str], now_ms: int, affinit
         # Each allocation is placed with its own revision.
         for revision, ordinals in store.revisions.grouped(job, _due_ordinals(job, now_ms)).items():
             # The oracle searches for no packing, so it reports a gang only if each member could have its own node.
-            needed = len(revision.pending) if revision.spec.gang else 1
+            # While an old member is down, no replacement is planned yet, and the added members wait for the whole gang.
+            needed = (len(revision.pending) or job.desired) if revision.spec.gang else 1
             feasible: list[str] = []
             for node in _usable_nodes(state, revision, ordinals, reachable, holds, affinity):
                 # Each node has its own allocation of a system job, which cannot use the quota that another one holds.
