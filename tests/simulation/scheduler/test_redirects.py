@@ -7,13 +7,14 @@ from itertools import pairwise
 
 import pytest
 
-from agents.connection.session import BACKOFF_INITIAL_S, DIAL_TIMEOUT_S
+from agents.connection.session import BACKOFF_INITIAL_S, DIAL_TIMEOUT_S, Session
 from chaos.simulation.net.links import CUT
 from chaos.simulation.world import World
 from chaos.trace.events import trace_of
 from cluster.faults.effects import LinkEffect
+from scheduler.sessions import redirect
 from scheduler.sessions.redirect import REDIRECT_AFTER_S
-from testbed.sim.settings import REPLICAS, quiet
+from testbed.sim.settings import LEASE_MS, REPLICAS, quiet
 from tests.support.sim.cluster import SimCluster
 
 
@@ -58,3 +59,27 @@ def test_agent_says_hello_as_soon_as_it_has_left(cluster: SimCluster) -> None:
     moves = [(left, opened) for own in by_node for left, opened in pairwise(own) if "owner is " in left.text("why")]
     assert moves
     assert all(opened.text("what") == "opened" and opened.t - left.t < BACKOFF_INITIAL_S / 2 for left, opened in moves)
+
+
+@pytest.mark.parametrize("stopping", ["previous", "owner"])
+def test_workloads_survive_a_drain_during_a_move(cluster: SimCluster, monkeypatch, stopping: str) -> None:
+    moves, try_to_move = [], Session._try_to_move
+
+    async def record_move(session, goodbye, reach):
+        moves.append({"previous": session.replica, "owner": goodbye.owner})
+        await try_to_move(session, goodbye, reach)
+
+    monkeypatch.setattr(Session, "_try_to_move", record_move)
+    monkeypatch.setattr(redirect, "UNDRAINED_MAX", 0)
+    cluster.submit("db", "/bin/sleep", "3600", kind="system", on_disconnect="stop")
+    cluster.until(lambda: len(cluster.running()) == len(cluster.nodes))
+    running = cluster.running()
+    # The dial must outlast one poll of `until`.
+    dials = [(node, replica) for node in cluster.nodes for replica in REPLICAS]
+    cluster.world.network.impair("slow", dials, LinkEffect(latency_ms=100))
+
+    replica = cluster.until(lambda: moves)[0][stopping]
+    cluster.stop_replica(replica)
+    cluster.world.run_for(2 * LEASE_MS / 1000)
+    assert cluster.replicas[replica].exited.result() is None
+    assert cluster.running() == running

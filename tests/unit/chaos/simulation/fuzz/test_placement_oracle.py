@@ -36,6 +36,14 @@ def test_restart_hold_is_in_force_only_where_its_node_affinity_matches(zone, is_
     assert problem == ("default/web is pending, but fits on a1" if is_reported else "")
 
 
+@pytest.mark.parametrize(("reachable", "is_reported"), [([], False), (["a1"], False), (["a1", "a2"], True)])
+def test_gang_is_reported_only_if_all_its_members_fit(reachable, is_reported):
+    world = SchedulerWorld("a1", "a2", cpu=1000)
+    world.submit(job("train", cpu_millicores=600, kind="batch", replicas=2, gang=True))
+    problem = check_placement(world.state, reachable, world.now_ms)
+    assert problem == ("default/train is pending, but fits on a1, a2" if is_reported else "")
+
+
 @pytest.mark.parametrize(("cpu", "is_excused"), [(500, False), (700, True)])
 def test_other_placeholders_excuse_an_allocation_only_if_its_own_does_not_suffice(cpu, is_excused):
     world = running(job("db", cpu_millicores=500, kind="batch"))
