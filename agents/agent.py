@@ -284,6 +284,7 @@ class Agent:
         settings = self._settings
         log.info("sandboxer connected", incarnation=client.incarnation, isolation=client.hello.isolation)
         report_ready()
+        self._contact.dialing_started()
         try:
             async with asyncio.TaskGroup() as tasks:
                 if self._network is not None:

@@ -29,7 +29,13 @@ class QuorumContact:
         self._lease_sampler = lease.LeaseTraceSampler(lease_sample(tracer.heartbeat_sample))
         self._next_confirmation = asyncio.Event()
         self._accepted_ns = 0
-        self._confirmed_ns = lease.now_ns(clock)
+        self._confirmed_ns: int | None = None
+        """When the last heartbeat was confirmed, or before that, when the agent first dialed."""
+
+    def dialing_started(self) -> None:
+        """Note that the agent dials the replicas. Until its first dial, it is starting and expects no response."""
+        if self._confirmed_ns is None:
+            self._confirmed_ns = lease.now_ns(self._clock)
 
     def session_started(self) -> None:
         """Note that a replica has accepted a session."""
@@ -44,11 +50,11 @@ class QuorumContact:
         return (sent_ns - self._accepted_ns) / 1e9
 
     def silent_ms(self) -> int:
-        """Return the time since the last confirmation, or 0 during a session that has had one.
+        """Return the time since the last confirmation, or 0 before the first dial and in a session that had one.
 
         Only the session knows when its next confirmation is overdue, and it ends then.
         """
-        if self._dialer.connected and self._confirmed_ns >= self._accepted_ns:
+        if self._confirmed_ns is None or (self._dialer.connected and self._confirmed_ns >= self._accepted_ns):
             return 0
         return (lease.now_ns(self._clock) - self._confirmed_ns) // lease.MS_NS
 

@@ -90,7 +90,7 @@ class LinkContext(msgspec.Struct):
         on_rejected: Called with (peer, code) when a peer rejects the handshake.
         wall_clock: Is told to the peers, and learns their wall clocks.
         client: Set while the transport is running.
-        last_pong_ns: When any peer last answered a ping, or when the transport was created.
+        last_pong_ns: When any peer last answered a ping, or when the first link was started.
     """
 
     identity: Callable[[], Identity]

@@ -109,7 +109,6 @@ class PeerTransport:
         self._context = LinkContext(
             self._current_identity, gate.link_token, clock, rng, tracer, self._log, ping_ns, on_rejected, wall_clock
         )
-        self._context.last_pong_ns = clock.now_ns()
         self._links: dict[str, PeerLink] = {}
         self._relayed: dict[str, RelayedLink] = {}
         self._sampled_methods: set[str] = set()
@@ -230,7 +229,7 @@ class PeerTransport:
     def silent_ms(self) -> int:
         """Return the time since the last pong of any peer, or 0 if none is overdue."""
         silent_ns = self._clock.now_ns() - self._context.last_pong_ns
-        return silent_ns // 1_000_000 if self._links and silent_ns > 2 * self._context.ping_ns else 0
+        return silent_ns // 1_000_000 if self._tasks and silent_ns > 2 * self._context.ping_ns else 0
 
     def command_versions(self) -> dict[str, int]:
         """Return the command version advertised by each peer that has an inbound link or a route."""
@@ -301,6 +300,8 @@ class PeerTransport:
 
     def _start(self, link: PeerLink) -> None:
         assert self._group is not None, "the transport is not running"
+        if not self._tasks:  # no pong was due while the replica started, or had no peer
+            self._context.last_pong_ns = self._clock.now_ns()
         name = f"link {self._identity.node}~{link.peer}"
         self._tasks[link.peer] = self._group.create_task(link.run(), name=name)
 

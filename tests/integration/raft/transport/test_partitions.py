@@ -155,3 +155,16 @@ async def test_link_recovers_when_its_address_no_longer_leads_to_the_process_tha
             await both_up(one, successor)
         finally:
             await successor.stop()
+
+
+async def test_silence_counts_from_the_first_dial():
+    """The time in which a replica started, or had no peer, must not look like a disconnection in its trace."""
+    alone = Member("n1")
+    alone.start({})
+    try:
+        await wait_s(HEAL_S)
+        alone.links.set_peers({"n2": "127.0.0.1:1"})
+        assert alone.links.silent_ms() == 0
+        await eventually(alone.links.silent_ms, "the peer's pong is overdue")
+    finally:
+        await alone.stop()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 from collections.abc import Iterator
 from pathlib import Path
@@ -16,15 +17,20 @@ from chaos.simulation.fuzz.oracles.story import Witness, check_story, contradict
 from chaos.simulation.fuzz.run import run_plan
 from chaos.simulation.fuzz.seeds import plan_of_seed
 from chaos.simulation.logs import quiet_log
+from chaos.simulation.node import SimNode
 from chaos.simulation.scenarios import run_scenario
+from chaos.simulation.world import World
 from chaos.trace.attempts import all_attempts
-from chaos.trace.events import Trace
+from chaos.trace.events import Trace, trace_of
 from chaos.trace.facts import Replaced
 from chaos.trace.faults import fault_intervals
 from chaos.trace.observed import observed_faults
 from chaos.trace.processes import interruptions
 from chaos.trace.reader import read_trace
+from testbed.sim.settings import quiet
 from tests.support.budget import sample
+from tests.support.sim.cluster import SimCluster
+from tests.support.sim.nodes import settings_for
 from tests.support.traces.unrecorded import without_fault_records
 
 FENCED_SERVICE = """
@@ -164,3 +170,26 @@ def test_fuzzed_run_is_judged_and_told_truly_with_and_without_the_records(tmp_pa
     with quiet_log():
         assert run_plan(plan_of_seed(seed), witness=witness, out=tmp_path).failures == ()
     assert list(problems(read_trace(tmp_path), witness)) == []
+
+
+@pytest.mark.parametrize("is_cut_off", [False, True])
+def test_slow_start_of_an_agent_is_no_disconnection(is_cut_off: bool) -> None:
+    with quiet(), World(1) as world:
+        cluster = SimCluster(world, nodes=0)
+        world.run_for(5)
+        node = cluster.nodes["a1"] = SimNode(world.host("a1"), settings_for("a1", "n1:7100"), cluster.store)
+        connect = node.connect
+
+        async def connect_slowly(tracer):
+            await asyncio.sleep(5)
+            return await connect(tracer)
+
+        node.connect = connect_slowly
+        if is_cut_off:
+            cluster.isolate("a1")
+        node.start()
+        world.run_for(12)
+        faults = observed_faults(trace_of(world.recording.records_by_process))
+    assert [fault.text.partition(" for ")[0] for fault in faults] == (
+        ["a1 kept running, but got no response from a majority of the replicas"] if is_cut_off else []
+    )
