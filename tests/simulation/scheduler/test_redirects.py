@@ -12,6 +12,7 @@ from chaos.simulation.net.links import CUT
 from chaos.simulation.world import World
 from chaos.trace.events import trace_of
 from cluster.faults.effects import LinkEffect
+from scheduler.server.server import Replica
 from scheduler.sessions import redirect
 from scheduler.sessions.redirect import REDIRECT_AFTER_S
 from testbed.sim.settings import LEASE_MS, REPLICAS, quiet
@@ -19,7 +20,20 @@ from tests.support.sim.cluster import SimCluster
 
 
 @pytest.fixture
-def cluster() -> Iterator[SimCluster]:
+def replicas(monkeypatch) -> dict[str, Replica]:
+    """Collect the replicas that a `SimCluster` starts, by ID."""
+    started = {}
+
+    def start(config, log, host):
+        started[config.replica.id] = Replica(config, log, host=host)
+        return started[config.replica.id]
+
+    monkeypatch.setattr("tests.support.sim.cluster.Replica", start)
+    return started
+
+
+@pytest.fixture
+def cluster(replicas) -> Iterator[SimCluster]:
     with quiet(), World(1) as world:
         cluster = SimCluster(world, nodes=6)
         world.run_for(REDIRECT_AFTER_S / 2)
@@ -62,7 +76,7 @@ def test_agent_says_hello_as_soon_as_it_has_left(cluster: SimCluster) -> None:
 
 
 @pytest.mark.parametrize("stopping", ["previous", "owner"])
-def test_workloads_survive_a_drain_during_a_move(cluster: SimCluster, monkeypatch, stopping: str) -> None:
+def test_workloads_survive_a_drain_during_a_move(cluster: SimCluster, replicas, monkeypatch, stopping: str) -> None:
     moves, try_to_move = [], Session._try_to_move
 
     async def record_move(session, goodbye, reach):
@@ -79,7 +93,7 @@ def test_workloads_survive_a_drain_during_a_move(cluster: SimCluster, monkeypatc
     cluster.world.network.impair("slow", dials, LinkEffect(latency_ms=100))
 
     replica = cluster.until(lambda: moves)[0][stopping]
-    cluster.stop_replica(replica)
+    cluster.replicas[replica].post(replicas[replica].drain_and_stop, "SIGTERM")
     cluster.world.run_for(2 * LEASE_MS / 1000)
     assert cluster.replicas[replica].exited.result() is None
     assert cluster.running() == running

@@ -24,9 +24,8 @@ class SimCluster:
     def __init__(self, world: World, nodes: int, traits: KernelFeatures | None = None) -> None:
         self.world = world
         self.replicas: dict[str, SimProcess] = {}
-        self._servers: dict[str, Replica] = {}
         for name in REPLICAS:
-            self.replicas[name] = world.host(name).spawn("replica", self._serve)
+            self.replicas[name] = world.host(name).spawn("replica", _replica)
         self.caller = world.host("caller")
         self.store = EffectStore(trace_of(self.caller, "store"))
         replicas = tuple(f"{name}:7100" for name in REPLICAS)
@@ -42,15 +41,6 @@ class SimCluster:
         for node in self.nodes.values():
             node.start()
         self._requests = 0
-
-    async def _serve(self, machine: Any) -> None:
-        name = machine.machine.name
-        self._servers[name] = Replica(config_of(name), structlog.get_logger(), host=machine)
-        await self._servers[name].run()
-
-    def stop_replica(self, name: str) -> None:
-        """Begin a graceful shutdown, as SIGTERM does."""
-        self.replicas[name].post(self._servers[name].drain_and_stop, "SIGTERM")
 
     def call(self, method: str, target: str, **body: Any) -> Any:
         """Call the API, and retry until the call succeeds."""
@@ -135,3 +125,7 @@ async def _asked(client: Any, name: str, method: str, target: str, headers: dict
         return msgspec.json.decode(answer.body)
     assert answer.status in (404, 409, 421, 429, 503), (answer.status, answer.body)
     return None
+
+
+async def _replica(machine: Any) -> None:
+    await Replica(config_of(machine.machine.name), structlog.get_logger(), host=machine).run()
