@@ -50,9 +50,10 @@ class QuorumContact:
         return (sent_ns - self._accepted_ns) / 1e9
 
     def silent_ms(self) -> int:
-        """Return the time since the last confirmation, or 0 before the first dial and in a session that had one.
+        """Return how long the node has waited in vain for a confirmed heartbeat, in milliseconds.
 
-        Only the session knows when its next confirmation is overdue, and it ends then.
+        The wait counts from the last confirmation, or from the first dial if there has been none. It is 0 while a
+        session with a confirmed heartbeat is open, because such a session ends when a confirmation is overdue.
         """
         if self._confirmed_ns is None or (self._dialer.connected and self._confirmed_ns >= self._accepted_ns):
             return 0
