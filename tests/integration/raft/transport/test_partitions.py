@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 
 import pytest
 
@@ -168,3 +169,14 @@ async def test_silence_counts_from_the_first_dial():
         await eventually(alone.links.silent_ms, "the peer's pong is overdue")
     finally:
         await alone.stop()
+
+
+async def test_slow_start_of_a_replica_is_no_silence():
+    member = Member("n1")
+    member.start({"n2": "127.0.0.1:1"})
+    try:
+        time.sleep(HEAL_S)  # noqa: ASYNC251 - the transport exists, but must not run yet
+        assert member.links.silent_ms() == 0
+        await eventually(member.links.silent_ms, "the peer's pong is overdue")
+    finally:
+        await member.stop()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
@@ -172,24 +172,46 @@ def test_fuzzed_run_is_judged_and_told_truly_with_and_without_the_records(tmp_pa
     assert list(problems(read_trace(tmp_path), witness)) == []
 
 
+def start_slowly(node: SimNode) -> None:
+    """Start the agent, which then needs 5 s to connect to its sandboxer."""
+    connect = node.connect
+
+    async def connect_slowly(tracer):
+        await asyncio.sleep(5)
+        return await connect(tracer)
+
+    node.connect = connect_slowly
+    node.start()
+
+
 @pytest.mark.parametrize("is_cut_off", [False, True])
 def test_slow_start_of_an_agent_is_no_disconnection(is_cut_off: bool) -> None:
     with quiet(), World(1) as world:
         cluster = SimCluster(world, nodes=0)
         world.run_for(5)
         node = cluster.nodes["a1"] = SimNode(world.host("a1"), settings_for("a1", "n1:7100"), cluster.store)
-        connect = node.connect
-
-        async def connect_slowly(tracer):
-            await asyncio.sleep(5)
-            return await connect(tracer)
-
-        node.connect = connect_slowly
         if is_cut_off:
             cluster.isolate("a1")
-        node.start()
+        start_slowly(node)
         world.run_for(12)
         faults = observed_faults(trace_of(world.recording.records_by_process))
     assert [fault.text.partition(" for ")[0] for fault in faults] == (
         ["a1 kept running, but got no response from a majority of the replicas"] if is_cut_off else []
     )
+
+
+@pytest.mark.parametrize("is_cut_off", [False, True])
+@pytest.mark.parametrize("stop", [SimNode.crash, SimNode.stop_agent, SimNode.power_off])
+def test_slow_restart_of_an_agent_is_no_disconnection(stop: Callable[[SimNode], None], is_cut_off: bool) -> None:
+    with quiet(), World(1) as world:
+        cluster = SimCluster(world, nodes=1)
+        world.run_for(8)
+        if is_cut_off:
+            cluster.isolate("a1")
+        stop(cluster.nodes["a1"])
+        world.run_for(2)
+        start_slowly(cluster.nodes["a1"])
+        world.run_for(25)
+        faults = observed_faults(trace_of(world.recording.records_by_process))
+    assert [fault.interval.is_disconnection for fault in faults] == ([False, True] if is_cut_off else [False])
+    assert all(fault.lasted_ms <= 20_000 for fault in faults), "the 5 s before the first dial do not count"
