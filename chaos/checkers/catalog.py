@@ -75,10 +75,11 @@ def published_endpoints(trace: Trace) -> Finding:
         if event.get("do") == "began" and event.text("address"):
             addresses.setdefault(attempt_of(event), []).append(event.text("address"))
     live: dict[AttemptId, _Attempt] = {}
+    lost_nodes: set[str] = set()
     changes = committed_changes(trace, "place", "status", "node", "job", "preempt", "migrate", "restart")
     for catalog, due in _replay(trace, verdict, changes):
         for change in due:
-            _apply(live, change)
+            _apply(live, lost_nodes, change)
         event, previous = catalog.event, catalog.previous
         verdict.checked += 1
         if previous is not None and _version(event) < _version(previous):
@@ -147,11 +148,11 @@ def fenced_never_last_known(trace: Trace) -> Finding:
     return verdict.finding("no catalog had an endpoint")
 
 
-def _apply(live: dict[AttemptId, _Attempt], event: Event) -> None:
+def _apply(live: dict[AttemptId, _Attempt], lost_nodes: set[str], event: Event) -> None:
     """Apply a committed change to the live attempts, which are the model that catalogs are compared with."""
     match event.k:
         case "place" if event.get("do") == "bind":
-            _apply_bind(live, event)
+            _apply_bind(live, lost_nodes, event)
         case "place" if event.get("do") == "release":
             live.pop(attempt_of(event), None)
         case "status":
@@ -159,9 +160,11 @@ def _apply(live: dict[AttemptId, _Attempt], event: Event) -> None:
         case "restart":
             _apply_restart(live, event)
         case "node" if event.get("do") == "lost":
+            lost_nodes.add(event.text("node"))
             for attempt in _on_node(live, event.text("node")):
                 attempt.state, attempt.changed = "lost", event
         case "node" if event.get("do") == "register":
+            lost_nodes.discard(event.text("node"))
             # The node is back, but only its next report tells whether an attempt has survived.
             for attempt in _on_node(live, event.text("node")):
                 if attempt.state == "lost":
@@ -172,10 +175,10 @@ def _apply(live: dict[AttemptId, _Attempt], event: Event) -> None:
                 attempt.stopped = attempt.stopped or event
 
 
-def _apply_bind(live: dict[AttemptId, _Attempt], event: Event) -> None:
+def _apply_bind(live: dict[AttemptId, _Attempt], lost_nodes: set[str], event: Event) -> None:
     """Add an attempt. The attempts that it replaces on lost nodes may still run, so they become surplus copies."""
     for (allocation, _), older in live.items():
-        if allocation == event.text("allocation") and older.state == "lost":
+        if allocation == event.text("allocation") and older.bound.text("node") in lost_nodes:
             older.is_surplus = True
     is_adopted = is_provisional(event.number("epoch"))
     state = "adopted" if is_adopted else "placed"
