@@ -72,6 +72,11 @@ class AffinityModel(Struct, frozen=True):
                     return f"its skew over {rule['topologyKey']} would be {skew}"
         return ""
 
+    def nodes_for(self, job: str, placed: Sequence[Placement]) -> list[str]:
+        """Return the nodes on which one more allocation of `job` would violate no rule."""
+        eligible = (node for node in self.nodes if job in self.files and self._is_eligible(job, node))
+        return [node for node in eligible if not self.violation(job, node, placed)]
+
     def anti_affinity_violation(self, job: str, node: str, placed: Sequence[Placement]) -> str:
         """Like `violation`, for anti-affinity alone. The terms of the placed jobs count as well as the job's own."""
         for term in self._terms(job, "podAntiAffinity"):
@@ -181,12 +186,17 @@ def check_affinity(trace: Trace, model: AffinityModel) -> list[Failure]:
     held: dict[str, Placement] = {}
     sharing = {job for job, file in model.files.items() if file.get("gang")}
     last_nodes: dict[str, str] = {}
+    reservable: dict[str, list[str]] = {}
     nodes = dict(model.nodes)
     for (index, do, allocation, epoch), event in sorted(changes.items(), key=lambda change: change[0][0]):
         while steps and steps[-1][0] <= index:
             _, updated, names = steps.pop()
             recreated = (name for (name, _), (owner, _) in placed.items() if owner == updated)
-            held |= dict.fromkeys(names or recreated, (updated, ANYWHERE))
+            for replaced in names or recreated:
+                held[replaced] = updated, ANYWHERE
+                # The rules apply when a place is reserved. Jobs without such rules may move next to it afterwards.
+                others = [where for (name, _), where in placed.items() if name != replaced]
+                reservable.setdefault(replaced, []).extend(AffinityModel(model.files, nodes).nodes_for(updated, others))
         job, node = allocation.rpartition(".")[0], event.text("node")
         if event.k == "node":
             if do == "removed":  # the node no longer belongs to any topology domain
@@ -202,7 +212,7 @@ def check_affinity(trace: Trace, model: AffinityModel) -> list[Failure]:
         else:
             home = _take_held_place(held, allocation, (job, node), shares=job in sharing)
             # The trace does not show every held place: not a partial one, nor one that returns with its node.
-            homes = (home, last_nodes.get(allocation, ANYWHERE))
+            homes = (home, last_nodes.get(allocation, ANYWHERE), *reservable.pop(allocation, ()))
             last_nodes[allocation] = node
             others = [where for key, where in placed.items() if key != (allocation, event.get("migrates"))]
             if reason := AffinityModel(model.files, nodes).violation(job, node, others, list(held.values()), homes):

@@ -416,7 +416,13 @@ class IdleCapacity:
 
 def _is_held(place: Attempt) -> bool:
     """Return whether the capacity and quota of an ended attempt may still be charged to its job."""
-    return (Cause.UNWANTED not in place.causes or _passes_to_its_job(place)) and not _is_complete(place)
+    has_successor = Cause.UNWANTED not in place.causes or _was_wanted_again(place) or _passes_to_its_job(place)
+    return has_successor and not _is_complete(place)
+
+
+def _was_wanted_again(place: Attempt) -> bool:
+    """Return whether a stopped job was submitted again in time to keep the place of an attempt that was stopping."""
+    return place.release is not None and place.release.has("held") and place.job.wants(place.allocation)
 
 
 def _passes_to_its_job(place: Attempt) -> bool:

@@ -286,6 +286,18 @@ def test_nominated_job_may_not_wait_beside_a_free_node(excuse):
     assert ("fit on a2" in run.problems(has_simple_jobs=True)) == (not excuse)
 
 
+@pytest.mark.parametrize("is_wanted_again", [True, False])
+def test_stopped_copy_keeps_its_quota_only_if_it_is_wanted_again(is_wanted_again):
+    run = Run()
+    run.commit("namespace", namespace="default", quota={"allocations": 1})
+    run.submit("web", replicas=0)
+    run.submit("web", replicas=int(is_wanted_again), nodeSelector={"zone": "absent"})
+    run.run("stop", run.web, reason="stopped")
+    run.commit("place", do="release", job="default/web", ended_as="stopped", held={"cpu_millicores": 600}, **run.web)
+    run.submit("queued")
+    assert ("default/queued was pending" in run.problems(has_simple_jobs=True)) != is_wanted_again
+
+
 @pytest.mark.parametrize("priority", [-1, 0, 1])
 def test_replacement_may_wait_only_behind_a_nomination_of_higher_priority(priority):
     pinned: dict[str, Any] = {"nodeSelector": {"skerry/node": "a1"}}

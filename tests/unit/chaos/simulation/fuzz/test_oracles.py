@@ -589,6 +589,21 @@ def test_spread_is_waived_only_for_a_return_to_the_same_domain(tmp_path, held, n
     assert (not check_affinity(made.trace(tmp_path), company)) == is_allowed
 
 
+@pytest.mark.parametrize(("update_index", "is_allowed"), [(3, True), (6, False)])
+def test_spread_of_a_replacement_is_judged_when_its_place_is_reserved(tmp_path, update_index, is_allowed):
+    rule = {"topologyKey": "zone", "maxSkew": 1, "whenUnsatisfiable": "DoNotSchedule"}
+    files = {"default/even": {"topologySpreadConstraints": [rule | {"labelSelector": {"matchLabels": {}}}]}}
+    company = AffinityModel(files, {name: {"zone": name, "skerry/pool": "default"} for name in ("a1", "a2")})
+    made = TraceBuilder()
+    made.start("n1", "00000001")
+    made.emit("n1", "place", do="bind", allocation="default/even.0", epoch=2, node="a1", index=2)
+    made.emit("n1", "roll", job="default/even", replaced=[0], index=update_index)
+    made.emit("n1", "place", do="bind", allocation="default/other.0", epoch=5, node="a2", index=5)
+    made.emit("n1", "place", do="release", allocation="default/even.0", epoch=2, node="a1", index=7)
+    made.emit("n1", "place", do="bind", allocation="default/even.0", epoch=8, node="a2", index=8)
+    assert (not check_affinity(made.trace(tmp_path), company)) == is_allowed
+
+
 def test_place_that_is_reserved_anywhere_raises_the_minimum_of_only_one_domain():
     rule = {"topologyKey": "zone", "maxSkew": 1, "whenUnsatisfiable": "DoNotSchedule"}
     files = {"default/even": {"topologySpreadConstraints": [rule | {"labelSelector": {"matchLabels": {}}}]}}
