@@ -177,8 +177,8 @@ class Places:
         lower = [place for place in self._with_quota(job.namespace) if place.job.priority < job.priority]
         if is_quota_held and lower:  # any of them may have lost its quota, but only one has
             self._without_quota.add(min(lower, key=lambda place: place.job.priority))
-        if own is not None and own in self._forfeited and own.node == node:
-            # A job's places on a node are interchangeable, so the loss falls on the allocation that returns last.
+        if own in self._forfeited:
+            # A job's places are interchangeable, so the loss falls on the allocation that returns last.
             siblings = [place for place in self.vacated.values() if place.job is job and place.node == node]
             if _free_millicores(model, node) - millicores < sum(place.millicores for place in siblings):
                 self._forfeited.update([place for place in siblings if place not in self._forfeited][:1])

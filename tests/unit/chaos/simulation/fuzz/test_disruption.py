@@ -274,6 +274,24 @@ def test_forfeited_place_passes_to_the_allocation_of_the_job_that_returns_last(w
     assert ("replacement of default/web.1" in run.problems()) == (not was_taken)
 
 
+@pytest.mark.parametrize("sibling_moves_in", [True, False])
+def test_place_is_gone_once_a_displaced_sibling_from_another_node_has_taken_it(sibling_moves_in):
+    run = Run(replicas=2)
+    second = {"allocation": "default/web.1", "epoch": run.index + 1}
+    run.commit("place", do="bind", job="default/web", node="a2", requests={"cpu_millicores": 600}, **second)
+    run.submit("urgent", priority=1)
+    run.submit("queued")
+    run.submit("web", replicas=2, **UPDATE)
+    run.stop(run.web)
+    run.place("urgent", "a1")
+    run.stop(second)
+    if sibling_moves_in:
+        run.place("web", "a2")
+        run.commit("node", do="register", node="a2", state="ready", capacity={"cpu_millicores": 1200})
+    run.place("queued", "a2")
+    assert ("replacement of default/web.1" in run.problems()) != sibling_moves_in
+
+
 @pytest.mark.parametrize("excuse", ["", "selector", "quota", "fault"])
 def test_nominated_job_may_not_wait_beside_a_free_node(excuse):
     run = Run()
