@@ -1,13 +1,25 @@
-"""The number that separates builds which cannot share a data directory or a cluster."""
+"""The three numbers that say which builds can share a data directory, a node or a cluster.
+
+Each rises only when its own subject changes. See "Change a format" in CONTRIBUTING.md.
+"""
 
 from __future__ import annotations
 
 from typing import Final
 
-BASELINE: Final = 18
-"""The format of every data directory, and the version of the link, session and sandboxer protocols.
+STORAGE_FORMAT: Final = 18
+"""The layout of the directories of replicas, agents and development clusters. A higher one is refused unchanged."""
+STORAGE_FORMAT_MIN: Final = 11
+"""The oldest layout that opens: that of 0.3.0. Never raise it."""
 
-Until the first tagged release, raise it for any incompatible change, such as a new effect of a command. Older
-directories and processes are then refused, so no log is applied with other rules than it was written for. Backups do
-not carry it, because they hold a state and no commands. See "Change a format" in CONTRIBUTING.md.
+AGENT_PROTOCOL: Final = 18
+"""What an agent speaks with replicas and with its sandboxer.
+
+Change these protocols only by adding fields. Raising this would cut running workloads off during an upgrade.
+"""
+
+RULES: Final = 19
+"""The effect of each command, and the messages between replicas.
+
+Replicas link only to replicas with the same rules, and every log entry carries the rules that it was written for.
 """

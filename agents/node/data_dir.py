@@ -12,7 +12,7 @@ from msgspec import Struct
 
 from agents.errors import DirectoryInUse, ForeignDirectory
 from agents.sandboxer.protocol import IDENTITY_NAME
-from cluster.compatibility import BASELINE
+from cluster.compatibility import STORAGE_FORMAT
 from cluster.protocols import Rng
 from cluster.runtime.data_format import is_outdated
 from cluster.runtime.files import replace_file
@@ -23,7 +23,7 @@ LOCK_NAME = "agent.lock"
 JOURNAL_NAME = "provisional.json"
 POSITION_NAME = "log-position.json"
 
-FORMAT = BASELINE
+FORMAT = STORAGE_FORMAT
 INSTALLATION_BYTES = 8
 
 

@@ -23,7 +23,7 @@ from agents.sandboxer.fence import NO_LEASE, Lease
 from agents.sandboxer.linux.syscalls import LINUX, TICK_NS, ProcessStat
 from agents.sandboxer.messages import AttemptMeta, Health
 from agents.sandboxer.spec import Key, fence_scope, merge_old_fences
-from cluster.compatibility import BASELINE
+from cluster.compatibility import STORAGE_FORMAT
 from cluster.runtime.exits import Eviction
 
 if TYPE_CHECKING:
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 Record = Mapping[str, Any]
 
-IDENTITY_VERSION: Final = BASELINE
+IDENTITY_VERSION: Final = STORAGE_FORMAT
 NOT_STARTED: Final = "the sandboxer died before the workload started"
 EXIT_UNOBSERVED: Final = "it exited while no sandboxer was running"
 REBOOTED: Final = "the machine rebooted"

@@ -18,10 +18,10 @@ from array import array
 from collections.abc import Sequence
 from typing import Any, Final
 
-from cluster.compatibility import BASELINE
+from cluster.compatibility import AGENT_PROTOCOL
 from cluster.runtime import linux_fds
 
-PROTOCOL_VERSION: Final = BASELINE
+PROTOCOL_VERSION: Final = AGENT_PROTOCOL
 IDENTITY_NAME: Final = "agent.json"
 """Written by the agent. Its format is that of the whole directory."""
 SOCKET_NAME: Final = "sandboxer.sock"

@@ -14,13 +14,13 @@ import google_crc32c
 import msgspec
 from msgspec import Struct
 
-from cluster.compatibility import BASELINE
+from cluster.compatibility import STORAGE_FORMAT
 from cluster.protocols import Disk, Rng
 from raft.errors import StoreCloned, StoreCorrupt, StoreForeign, StoreTooNew, StoreTooOld
 from raft.messages import StoreId
 from raft.storage.segments import create_segment, planned_bytes, segment_format
 
-FORMAT_VERSION = BASELINE
+FORMAT_VERSION = STORAGE_FORMAT
 IDENTITY_NAME = "identity.json"
 REVERTED_NAME = "store-reverted"
 _NEW_NAME = "identity.new"

@@ -19,13 +19,13 @@ from zlib import crc32
 import msgspec
 from msgspec import Meta, Raw, Struct
 
-from cluster.compatibility import BASELINE
+from cluster.compatibility import RULES
 from cluster.config.settings import ADDRESS_PATTERN
 from cluster.errors import ProtocolViolation
 from cluster.net.topology import HOPS_MAX
 from raft.messages import Message, decode_from_peer
 
-PROTOCOL_VERSION = BASELINE
+PROTOCOL_VERSION = RULES
 LINK_PATH = "/v1/links"
 HELLO_HEADER = "Skerry-Hello"
 

@@ -13,7 +13,7 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta, Struct
 
-from cluster.compatibility import BASELINE
+from cluster.compatibility import AGENT_PROTOCOL
 from scheduler.model.commands import AllocationStatus, Epoch, Identity, Labels, Serial, Taints
 from scheduler.model.containers.images import ImageNames
 from scheduler.model.containers.task import ObjectName
@@ -49,7 +49,7 @@ UNDECIDED_MAX = 1024
 NODE_HEALTH_PATH = "/v1/agents/health"
 """A GET with a node's credentials returns 200 if this replica holds that node's session, and 503 otherwise."""
 FRAME_BYTES_MAX = 4 << 20
-PROTOCOL_VERSION = BASELINE
+PROTOCOL_VERSION = AGENT_PROTOCOL
 PROGRESS_MAX = 256
 PROGRESS_CHARS_MAX = 200
 

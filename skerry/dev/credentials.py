@@ -12,7 +12,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from cluster.compatibility import BASELINE
+from cluster.compatibility import STORAGE_FORMAT
 from cluster.config.settings import CERTIFICATE_LIFETIME_S
 from cluster.identity.certificates import Authority, write_secret
 from cluster.identity.principal import Role
@@ -56,7 +56,7 @@ def provision_compose(root: Path, cluster: str, replicas: Sequence[str], agents:
             hint="delete that cluster and its data with `docker-compose down -v`, then run `docker-compose up -d`",
         )
     if not marker.exists():
-        write_secret(marker, json.dumps({"format": BASELINE}))
+        write_secret(marker, json.dumps({"format": STORAGE_FORMAT}))
     provision(ca, root, cluster, dict.fromkeys(replicas, ()), agents)
     for name in (API_TOKEN, SECRETS_KEY):
         if not (ca / name).exists():

@@ -40,7 +40,7 @@ from msgspec.structs import replace
 
 from agents.node.fingerprint import node_pids
 from chaos.trace.sentence import pluralise
-from cluster.compatibility import BASELINE
+from cluster.compatibility import STORAGE_FORMAT
 from cluster.config.loader import load
 from cluster.identity.principal import node_token
 from cluster.runtime.data_format import is_outdated
@@ -111,7 +111,7 @@ class ClusterLayout(Struct, frozen=True):
     tls: bool = True
     agent_subnet: str = ""
     network_range: str = ""
-    format: int = BASELINE
+    format: int = STORAGE_FORMAT
 
     @property
     def gateway(self) -> str:

@@ -22,7 +22,7 @@ from agents.network.policy import LocalWorkload
 from agents.node import data_dir
 from agents.sandboxer.messages import SandboxerHello, Usage, WorkloadRecord
 from agents.supervision import restart_inputs, restart_rules
-from cluster.compatibility import BASELINE
+from cluster.compatibility import STORAGE_FORMAT
 from raft import messages
 from raft.storage import identity, segments
 from raft.transport import framing
@@ -43,7 +43,7 @@ _BASELINE = re.compile(r", baseline \d+")
 IN_BACKUPS = ("snapshots:", "results:", "logs: SnapshotHeader", "logs: Base")
 """Results are included because client sessions cache them."""
 FILE = Path(__file__).with_suffix(".txt")
-COMMANDS = f"commands, version {commands.VERSION}, baseline {BASELINE}"
+COMMANDS = f"commands, version {commands.VERSION}, baseline {STORAGE_FORMAT}"
 
 
 def _row_types() -> Iterator[Any]:
@@ -104,7 +104,7 @@ def broken(before: str, now: str) -> list[str]:
             found.append(f"{name}: a new field needs a default, which is what older programs mean by leaving it out")
     (version, said), (version_now, says) = (text.partition("\n\n")[0].split("\n", 1) for text in (before, now))
     if version == version_now and said != says:
-        found.append("commands: raise BASELINE or, after the first tag, commands.VERSION")
+        found.append("commands: raise STORAGE_FORMAT or, after the first tag, commands.VERSION")
     return found
 
 

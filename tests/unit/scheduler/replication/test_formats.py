@@ -8,7 +8,7 @@ import pytest
 from msgspec import defstruct, msgpack, structs
 
 from agents.sandboxer import adoption
-from cluster.compatibility import BASELINE
+from cluster.compatibility import STORAGE_FORMAT
 from raft.errors import StoreTooOld
 from raft.storage import identity
 from raft.transport import framing
@@ -69,7 +69,7 @@ def test_new_baseline_may_break_everything_but_backups(section: str, is_allowed:
 def test_recorded_commands_keep_their_effect() -> None:
     """Otherwise replicas of two versions would diverge at that command, and eventually halt writes."""
     kept = recorded.read()
-    assert (kept.format, kept.baseline) == (FORMAT, BASELINE), f"{ADVICE}, then run python -m tests.support.recorded"
+    assert (kept.format, kept.baseline) == (FORMAT, STORAGE_FORMAT), f"{ADVICE}, then run python -m tests.support.recorded"
     for number, history in enumerate(kept.histories):
         now = tuple(recorded.digests(history.log))
         wrong = next((at for at, digest in enumerate(now) if digest != history.digests[at]), None)
