@@ -24,7 +24,7 @@ StoreId = Annotated[str, Meta(pattern=r"^[0-9a-f]{32}$")]
 Address = Annotated[str, Meta(max_length=262)]
 """A replica's network address, in the transport's format."""
 Digest = Annotated[str, Meta(pattern=r"^[0-9a-f]{1,16}:[0-9a-f]{1,64}$")]
-"""A state digest as ``algorithm:value``. Digests with different algorithms are not compared."""
+"""A state digest as ``algorithm:value``."""
 
 TERM_STEP_MAX = 1 << 24
 """How far one message can raise the receiver's term: a month of uninterrupted failed elections.

@@ -53,6 +53,15 @@ class Frozen(Protocol):
 class StateMachine(Protocol):
     """The replicated state machine that committed entries are applied to."""
 
+    @property
+    def is_usable(self) -> bool:
+        """Whether the state reflects the entries that were passed to `apply`.
+
+        While it does not, reads wait, and neither a snapshot nor a digest is taken. The log is therefore kept.
+        `apply` must stop after an entry that changes this.
+        """
+        ...
+
     def apply(self, entries: Sequence[Entry]) -> Sequence[Any]:
         """Apply committed entries in index order and return one result per applied entry.
 

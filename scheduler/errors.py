@@ -48,10 +48,22 @@ class CommandTooNew(SkerryError):
     code = "command-too-new"
 
 
-class NotUpgraded(SkerryError):
-    """A replica runs an older version that cannot apply this command. It was not appended to the log."""
+class EntryFailed(SkerryError):
+    """A log entry cannot be decoded or applied. The replica stops, because skipping the entry would lose a write."""
 
-    code = "not-upgraded"
+    code = "entry-failed"
+
+
+class Upgrading(SkerryError):
+    """The replicas were restarted with a new version, and have not taken over the old state yet. Nothing was done."""
+
+    code = "upgrading"
+    retryable = True
+
+    @classmethod
+    def now(cls) -> Upgrading:
+        """Return the error for a write."""
+        return cls("the cluster is converting its state to a new version of Skerry", hint="retry shortly")
 
 
 class SnapshotTooNew(SkerryError):

@@ -73,6 +73,8 @@ class FSM(ClusterState):
                 return atomic.submit_all(store, index, command)
             case commands.AdvanceTime():
                 return Result(index=index)
+            case commands.UpgradeState():  # a repetition: the upgrade is complete, or this state would not apply it
+                return Result(index=index)
             case commands.StopJob():
                 return job_lifecycle.stop(store, index, command)
             case commands.ScaleJob():

@@ -101,7 +101,7 @@ class Bench:
 
     def apply(self, command: commands.Command) -> Any:
         """Apply a command as if it had been committed."""
-        return self.state.apply(self.state.index + 1, 1, commands.encode(command, commands.RULES))
+        return self.state.apply(self.state.index + 1, 1, commands.encode(command))
 
     async def fill(self, waves: Iterable[Sequence[ResolvedJob]]) -> None:
         """Submit each wave and wait until all of it is placed."""

@@ -20,6 +20,8 @@ def write(key: bytes, value: bytes) -> bytes:
 class Values:
     """Satisfies `raft.protocols.StateMachine`; `table` is for reading."""
 
+    is_usable = True
+
     def __init__(self) -> None:
         self.table: dict[bytes, bytes] = {}
         self._checksum = 0

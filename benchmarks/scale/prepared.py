@@ -23,6 +23,7 @@ import msgspec
 from benchmarks.submit.cluster import ProcessExited
 from benchmarks.submit.load import JOB
 from benchmarks.submit.nodes import node_hello, node_name, prepared_subnet, running_status
+from cluster.compatibility import RULES
 from cluster.config.settings import Config
 from cluster.runtime.disk import RealFile
 from cluster.runtime.rng import SystemRng
@@ -102,7 +103,7 @@ class _Builder:
 
     def _apply(self, command: commands.Command) -> None:
         index = self.state.index + 1
-        result = self.state.apply(index, _TERM, commands.encode(command, commands.RULES, 1000 * self._now_ms + index))
+        result = self.state.apply(index, _TERM, commands.encode(command, stamp_us=1000 * self._now_ms + index))
         assert not result.code, result
         assert not getattr(result, "refused", ()), result
 
@@ -128,7 +129,7 @@ def main() -> None:
     """Run the process."""
     gc.disable()  # nearly everything that it allocates stays in use
     cache, nodes, per_node, data_dir = sys.argv[1:]
-    backup = Path(cache) / f"{nodes}-nodes-{per_node}-each-format-{FORMAT}-rules-{commands.RULES}.skerry"
+    backup = Path(cache) / f"{nodes}-nodes-{per_node}-each-format-{FORMAT}-rules-{RULES}.skerry"
     if not backup.exists():
         build_backup(backup, int(nodes), int(per_node))
     owner = DirectoryOwner(Path(data_dir).name, "bench", Config().raft.segment_bytes)

@@ -135,6 +135,7 @@ CHECKERS: dict[str, Checker] = {
     "freed-only-by-exit": agent_processes.freed_by_exit,
     "one-bind-per-attempt": placement.one_bind_per_attempt,
     "deterministic-apply": placement.deterministic_apply,
+    "upgrade-agreement": placement.upgrade_agreement,
     "start-requires-placement": placement.start_requires_placement,
     "secrets-only-where-needed": secrets.secrets_only_where_needed,
     "revision-keeps-its-values": secrets.revision_keeps_its_values,
@@ -157,7 +158,6 @@ CHECKERS: dict[str, Checker] = {
     "revoked-edit-rejected": provisional.revoked_edit_rejected,
     "fork-only-available": provisional.fork_only_available,
     "link-cut-silent": harness.link_cut_silent,
-    "rules-never-fall": harness.rules_never_fall,
     "internal-assertions": harness.internal_assertions,
     "trace-complete": harness.trace_complete,
 }

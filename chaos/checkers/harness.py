@@ -52,16 +52,6 @@ def internal_assertions(trace: Trace) -> Finding:
     return verdict.finding("no events")
 
 
-def rules_never_fall(trace: Trace) -> Finding:
-    """Check that no replica applied an entry with older rules than those of an earlier entry."""
-    verdict = Verdict("rules-never-fall")
-    verdict.checked = len(trace.kind("commit"))
-    for event in trace.kind("inv"):
-        if event.text("name") == "rules-never-fall":
-            verdict.violated(f"{event.n} reports: {event.text('why')}", event)
-    return verdict.finding("nothing was committed")
-
-
 def absent_voters(trace: Trace) -> list[str]:
     """Return the configured voters that have no events, for example because their files were not collected."""
     named = {voter for note in trace.kind("note") for voter in note.mapping("voters")}

@@ -18,7 +18,9 @@ Stores = dict[str, str]
 SNAPSHOT_INSTALL, SNAPSHOT_WRITE = "snapshot-install", "snapshot-write"
 STATE_REFETCH = "state-refetch"
 """A diverged state is replaced by a snapshot and later entries are applied again. The log is unchanged."""
-STATE_REPLACED = (SNAPSHOT_INSTALL, STATE_REFETCH)
+STATE_REBUILD = "state-rebuild"
+"""An upgrade replaces the state instead of applying the entries up to there. The log is unchanged."""
+STATE_REPLACED = (SNAPSHOT_INSTALL, STATE_REFETCH, STATE_REBUILD)
 
 
 class Configuration(Struct, frozen=True):

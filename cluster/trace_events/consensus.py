@@ -82,6 +82,18 @@ class Digest(Declaration, frozen=True, tag="digest"):
     digest: str
 
 
+class Upgrade(Declaration, frozen=True, tag="upgrade"):
+    """A leader replayed the log of an earlier version, or a replica installed the resulting state."""
+
+    do: str
+    """``replay`` or ``install``."""
+    index: int
+    """The last entry that was replayed, or the entry that completed the state."""
+    rules: int
+    digest: str = ""
+    """The digest of the installed state."""
+
+
 class Disk(Declaration, frozen=True, tag="disk"):
     """A snapshot was written or loaded, a write was slow or failed, or the totals of recent writes are reported."""
 

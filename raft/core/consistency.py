@@ -7,8 +7,6 @@ index never changes, so each replica can decide for itself without contradicting
 - A majority agrees on another digest: we have diverged. A leader transfers leadership, then the replica refetches its
   state.
 - Voters differ and there is no majority: the leader rejects proposals.
-
-Digests computed with different algorithms are not compared (see `messages.Digest`).
 """
 
 from __future__ import annotations
@@ -129,12 +127,11 @@ class ConsistencyChecker:
             (one for one in sorted(dict.fromkeys(reported.values())) if one and self._has_majority(one, reported)), ""
         )
         local = self._reported.get(state.config.store_id, {}).get(index, "")
-        # Digests made with different algorithms differ even for equal states, so they prove no divergence.
-        if agreed and comparable(local, agreed) and local != agreed and not state.diverged:
+        if agreed and local and local != agreed and not state.diverged:
             self._majority_replicas = tuple(name for store, name in voters.items() if reported[store] == agreed)
             state.diverged = True
             state.effects.append(Diverged(index, local, agreed, self._majority_replicas))
-        split = not agreed and _differ(list(reported.values()))
+        split = not agreed and len(dict.fromkeys(filter(None, reported.values()))) > 1
         is_new = index > self._compared_index and (split or agreed)  # a single digest proves nothing
         # A late report may settle the current comparison, but one for an older index must not override it.
         if is_new or index == self._compared_index:
@@ -169,17 +166,6 @@ class ConsistencyChecker:
         state = self._state
         if state.diverged and state.is_leader:
             self._transfer.try_transfer(self._majority_replicas or None)
-
-
-def comparable(one: str, other: str) -> bool:
-    """Return whether two digests use the same algorithm. "" means no digest."""
-    return bool(one) and bool(other) and one.partition(":")[0] == other.partition(":")[0]
-
-
-def _differ(digests: list[str]) -> bool:
-    """Return whether any two comparable digests differ."""
-    by_algorithm: dict[str, str] = {}
-    return any(one and by_algorithm.setdefault(one.partition(":")[0], one) != one for one in digests)
 
 
 class Refetch:

@@ -234,6 +234,7 @@ class Snapshotter:
             return  # called several times per turn
         if (
             self.paused
+            or not self._machine.is_usable
             or self._frozen is not None
             or self._loading is not None
             or not self._due(index)
@@ -480,7 +481,7 @@ class Digester:
     @property
     def usable_index(self) -> int:
         """The applied index, or 0 while the state must not be read."""
-        return self._applier.index if self._unusable_until is None else 0
+        return self._applier.index if self._unusable_until is None and self._machine.is_usable else 0
 
     def recover(self) -> None:
         """Discard the state again if it was marked as diverged before the restart."""
@@ -516,6 +517,8 @@ class Digester:
 
     def _begin(self, index: int) -> None:
         if index in (0, self._last_started) or self._applier.paused or self._in_progress >= DIGESTS_IN_PROGRESS_MAX:
+            return
+        if not self._machine.is_usable:
             return
         self._last_started = index
         self._in_progress += 1

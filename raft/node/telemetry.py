@@ -178,6 +178,10 @@ class Tracer:
         last = entries[-1].index
         self._emit("apply", first=entries[0].index, index=last, ph=hex_hash(self._core.log.hash_at(last)))
 
+    def rebuilt(self, index: int) -> None:
+        """Trace that an unusable state was replaced by one that covers the log up to `index`."""
+        self._emit("disk", op="state-rebuild", index=index, ph=hex_hash(self._core.log.hash_at(index)), bytes=0, us=0)
+
     def digest(self, index: int, digest: str) -> None:
         """Trace the state digest at `index`."""
         self._emit("digest", index=index, digest=digest)

@@ -14,7 +14,7 @@ import google_crc32c
 import msgspec
 from msgspec import Struct
 
-from cluster.compatibility import STORAGE_FORMAT
+from cluster.compatibility import STORAGE_FORMAT, STORAGE_FORMAT_MIN
 from cluster.protocols import Disk, Rng
 from raft.errors import StoreCloned, StoreCorrupt, StoreForeign, StoreTooNew, StoreTooOld
 from raft.messages import StoreId
@@ -103,7 +103,7 @@ def read_identity(disk: Disk) -> Identity | None:
         raise _damaged(f"it does not parse: {error}") from error
     if identity.crc32c != identity.compute_checksum():
         raise _damaged("checksum mismatch")
-    if version < FORMAT_VERSION:
+    if version < STORAGE_FORMAT_MIN:
         raise _too_old(version)
     return identity
 
@@ -117,10 +117,12 @@ def check_format(disk: Disk) -> None:
     """
     if _readable_identity(disk) is not None:
         return
-    # Without its identity, an old store would pass for a damaged one, and be retired or salvaged.
+    # Without its identity, another version's store would pass for a damaged one, and be retired or salvaged.
     version = segment_format(disk)
-    if version is not None and version < FORMAT_VERSION:
+    if version is not None and version < STORAGE_FORMAT_MIN:
         raise _too_old(version)
+    if version is not None and version > FORMAT_VERSION:
+        raise _too_new(version)
 
 
 def check_identity(identity: Identity, *, node: str, cluster: str, inode: str) -> None:
@@ -151,7 +153,7 @@ def check_identity(identity: Identity, *, node: str, cluster: str, inode: str) -
 
 def _too_old(version: int) -> StoreTooOld:
     return StoreTooOld(
-        f"an older version of Skerry wrote the data directory: it has format {version}, not {FORMAT_VERSION}",
+        f"a version of Skerry older than 0.3.0 wrote the data directory: it has format {version}",
         hint="run the cluster with that version (0.2.0 if it is older) and take a `skerry backup`, then "
         "`skerry restore` it into an empty directory with this version; see docs/guides/upgrading.md",
         found=version,

@@ -26,6 +26,7 @@ from cluster.net.topology import HOPS_MAX
 from raft.messages import Message, decode_from_peer
 
 PROTOCOL_VERSION = RULES
+"""Replicas with different rules would reach different states from one log, so they do not link."""
 LINK_PATH = "/v1/links"
 HELLO_HEADER = "Skerry-Hello"
 
@@ -52,6 +53,8 @@ BAD_HELLO = "bad-hello"
 TOO_MANY_LINKS = "too-many-links"
 STOPPING = "stopping"
 
+OTHER_RULES_HINT = "install the newer version for every replica, and restart it; see docs/guides/upgrading.md"
+
 _COUNTER_BITS, _INCARNATION_BITS = 36, 26
 """Layout of a request ID. The counter lasts for months under load, and consecutive incarnations rarely collide."""
 
@@ -67,7 +70,6 @@ class Hello(Struct, frozen=True, gc=False, array_like=True):
     Attributes:
         cluster_id: Empty until the dialer's cluster is bootstrapped.
         address: Where the dialer accepts links.
-        command_version: The newest log command version that the dialer supports.
     """
 
     protocol: int
@@ -79,7 +81,6 @@ class Hello(Struct, frozen=True, gc=False, array_like=True):
     incarnation: Short
     to: Short
     address: Annotated[str, Meta(max_length=262, pattern=ADDRESS_PATTERN)] = ""
-    command_version: int = 0
 
 
 class Welcome(Struct, frozen=True, gc=False, array_like=True):
@@ -160,12 +161,10 @@ class LinkReport(Struct, frozen=True, array_like=True):
 
     Attributes:
         version: Grows with every change; the highest version wins.
-        command_version: See `Hello`.
         delays_ms: The round-trip time to each member that the replica knows; None if the link is down.
     """
 
     version: Counter
-    command_version: int
     delays_ms: Annotated[dict[Short, Counter | None], Meta(max_length=REPORTS_MAX)]
 
 
@@ -220,7 +219,6 @@ class Identity(Struct, frozen=True, gc=False):
     Attributes:
         retired: IDs of stores that the committed configuration has replaced; they may no longer connect.
         address: Where this replica accepts links.
-        command_version: See `Hello`.
         members: The IDs of the cluster's replicas.
     """
 
@@ -232,7 +230,6 @@ class Identity(Struct, frozen=True, gc=False):
     generation: int
     retired: tuple[str, ...] = ()
     address: str = ""
-    command_version: int = 0
     members: tuple[str, ...] = ()
 
 
@@ -315,8 +312,8 @@ def check_hello(hello: Hello, me: Identity, peers: Collection[str], live: tuple[
     if hello.protocol != PROTOCOL_VERSION:
         return Rejection(
             PROTOCOL_VERSION_DIFFERS,
-            f"{hello.node} speaks link protocol {hello.protocol}, {me.node} speaks {PROTOCOL_VERSION}",
-            "run versions of Skerry that share a link protocol",
+            f"{hello.node} runs another version of Skerry: it has rules {hello.protocol}, {me.node} {PROTOCOL_VERSION}",
+            OTHER_RULES_HINT,
         )
     if hello.cluster_name != me.cluster_name:
         return _wrong_cluster(hello, me, hello.cluster_name, me.cluster_name)

@@ -47,14 +47,13 @@ _ONLY_REPLICAS = "this path is only for Skerry replicas"
 class InboundLink:
     """One accepted link from a peer."""
 
-    __slots__ = ("channel", "command_version", "heard_ns", "incarnation", "peer", "principal", "store_id")
+    __slots__ = ("channel", "heard_ns", "incarnation", "peer", "principal", "store_id")
 
     def __init__(self, hello: Hello, principal: Principal, channel: Channel, now_ns: int) -> None:
         self.principal = principal
         self.peer = hello.node
         self.store_id = hello.store_id
         self.incarnation = hello.incarnation
-        self.command_version = hello.command_version
         self.channel = channel
         self.heard_ns = now_ns
 
@@ -124,11 +123,6 @@ class LinkAcceptor:
         """Return whether a live process other than `incarnation` is connected as `peer`."""
         now_ns, links = self._clock.now_ns(), self._links.get(peer, ())
         return any(link.incarnation != incarnation and now_ns - link.heard_ns < LIVE_NS for link in links)
-
-    def command_version(self, peer: str) -> int | None:
-        """Return the command version that `peer` advertised on its newest link, or None if it has no link."""
-        links = self._links.get(peer)
-        return links[-1].command_version if links else None
 
     async def handle(self, request: UpgradeRequest) -> Response | None:
         """Validate the handshake, then receive frames until the link closes."""

@@ -34,7 +34,9 @@ from raft.transport.framing import (
     FRAME_BYTES_MAX,
     HELLO_HEADER,
     LINK_PATH,
+    OTHER_RULES_HINT,
     PROTOCOL_VERSION,
+    PROTOCOL_VERSION_DIFFERS,
     STOPPING,
     Call,
     Consensus,
@@ -130,7 +132,6 @@ async def dial(context: LinkContext, peer: str, address: str) -> tuple[Channel, 
         me.incarnation,
         peer,
         me.address,
-        me.command_version,
     )
     headers = {HELLO_HEADER: encode_hello(hello), **authorization(context.token)}
     with expecting(peer):
@@ -534,6 +535,8 @@ class PeerLink:
         code, _, _ = refusal_of(error)
         if code not in (self._rejection_code, STOPPING):
             hint = f"the log of {self.peer} has the reason and a hint"
+            if code == PROTOCOL_VERSION_DIFFERS:  # an older peer's hint may be of no use
+                hint = OTHER_RULES_HINT
             self._log.error("link refused by the peer", code=code, status=error.status, hint=hint)
         self._rejection_code = code
         self._on_dial_failed(code)

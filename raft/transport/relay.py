@@ -163,7 +163,7 @@ class Router:
         self._on_unreachable = on_unreachable
         self._node = node
         self._down_ns = max(DOWN_NS_MIN, int(SUSPECT_PINGS * context.ping_ns))
-        self._reports = {self._node: LinkReport(0, 0, {})}
+        self._reports = {self._node: LinkReport(0, {})}
         self._reports_changed = False
         self._reporting: dict[str, str] = {}
         """The incarnation of each peer that has sent reports. A peer in a star sends none, and relays nothing."""
@@ -206,10 +206,6 @@ class Router:
             self.wake()
         self._samples[link.peer].append((self._context.clock.now_ns(), link.rtt_ns))
 
-    def command_version(self, peer: str) -> int | None:
-        """Return the command version in a peer's report, or None if there is no route to it."""
-        return self._reports[peer].command_version if peer in self.paths and peer in self._reports else None
-
     # ---- reports and routes ----
 
     def on_reports(self, inbound: InboundLink, item: LinkReports) -> None:
@@ -225,7 +221,7 @@ class Router:
             if node == self._node:
                 if known is not None and report.version >= known.version and report != known:
                     # A previous incarnation wrote it. Overtake it, as OSPF does (RFC 2328, section 13.4).
-                    self._set_report(node, LinkReport(report.version + 1, known.command_version, known.delays_ms))
+                    self._set_report(node, LinkReport(report.version + 1, known.delays_ms))
                     self.wake()
             elif node in self._members and (known is None or report.version > known.version):
                 self._set_report(node, report)
@@ -243,8 +239,7 @@ class Router:
         own = self._reports[self._node]
         delays_ms = {peer: self._delay_ms(peer, own.delays_ms.get(peer)) for peer in self._members}
         if delays_ms != own.delays_ms:
-            command_version = self._context.identity().command_version
-            self._set_report(self._node, LinkReport(own.version + 1, command_version, delays_ms))
+            self._set_report(self._node, LinkReport(own.version + 1, delays_ms))
         for table in (self._reports, self._reporting):
             for node in [node for node in table if node != self._node and node not in self._members]:
                 del table[node]

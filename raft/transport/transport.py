@@ -21,6 +21,7 @@ from cluster.telemetry.trace import Tracer
 from raft.messages import Message
 from raft.transport.framing import (
     LINK_PATH,
+    PROTOCOL_VERSION_DIFFERS,
     Call,
     Consensus,
     Identity,
@@ -56,7 +57,6 @@ class LinkIdentity(Struct, frozen=True):
     generation: Callable[[], int] = always_zero
     retired: Callable[[], tuple[str, ...]] = always_empty
     address: str = ""
-    command_version: int = 0
     members: Callable[[], tuple[str, ...]] = always_empty
 
 
@@ -231,12 +231,9 @@ class PeerTransport:
         silent_ns = self._clock.now_ns() - self._context.last_pong_ns
         return silent_ns // 1_000_000 if self._tasks and silent_ns > 2 * self._context.ping_ns else 0
 
-    def command_versions(self) -> dict[str, int]:
-        """Return the command version advertised by each peer that has an inbound link or a route."""
-        versions = {peer: self._acceptor.command_version(peer) for peer in self._addresses}
-        if self.router is not None:
-            versions |= {peer: self.router.command_version(peer) for peer in versions if versions[peer] is None}
-        return {peer: version for peer, version in versions.items() if version is not None}
+    def peers_with_other_rules(self) -> list[str]:
+        """Return the sorted IDs of the peers that refuse a link because they run another version."""
+        return sorted(peer for peer, link in self._links.items() if link.down_reason == PROTOCOL_VERSION_DIFFERS)
 
     def responsive_peers(self, within_ns: int) -> list[str]:
         """Return the sorted IDs of peers that sent a pong in the last `within_ns`, directly or along their route."""
@@ -391,5 +388,4 @@ class PeerTransport:
             retired=me.retired(),
             members=me.members(),
             address=me.address,
-            command_version=me.command_version,
         )

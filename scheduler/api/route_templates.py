@@ -27,7 +27,7 @@ from scheduler.model.responses.jobs import JobWriteResponse
 from scheduler.model.responses.nodes import NodeWriteResponse
 
 _REJECTIONS = {
-    "/v1/": "not-upgraded log-full disk-full over-limit",
+    "/v1/": "upgrading log-full disk-full over-limit",
     "/v1/jobs": "version-conflict request-id-reused port-taken over-quota "
     "journal-full clock-uncertain dependency-cycle isolation-too-weak bad-job-change deadline-infeasible "
     "selected-too-often",

@@ -240,7 +240,7 @@ SCHEDULER_STATUSES: dict[str, int] = {
     "log-reverted": 503,
     "timestamp-too-old": 410,
     "timestamp-in-future": 422,
-    "not-upgraded": 409,
+    "upgrading": 503,
     "request-id-reused": 409,
     "bad-node-state": 409,
     "node-not-lost": 409,

@@ -207,7 +207,7 @@ class _DryRun:
         return counted
 
     def _apply(self, command: Command) -> Result:
-        return self.state.apply(self.state.index + 1, self.state.term, commands.encode(command, commands.RULES))
+        return self.state.apply(self.state.index + 1, self.state.term, commands.encode(command))
 
     def _placed(self, job: str) -> dict[str, tuple[str, int]]:
         """Return allocation → (node, epoch) for the live attempts that are not stopping."""

@@ -157,7 +157,7 @@ class _Preflight:
         entry = self._intent.wrap(command, self._store.applications.index_of(self._intent.application))
         if entry is None:
             return Result(index=state.index)
-        return state.apply(state.index + 1, state.term, commands.encode(entry, commands.RULES))
+        return state.apply(state.index + 1, state.term, commands.encode(entry))
 
     def _removal(self, member: Member) -> MemberCommand:
         names, time_ms = (member.namespace, member.name), self._intent.time_ms

@@ -540,8 +540,7 @@ def describe_failures(nodes: dict[str, int]) -> str:
 def replacements(store: StateStore, job: JobRecord) -> list[Replacement]:
     """List the most recently replaced or stopping allocations, newest first.
 
-    Stop causes are not part of snapshots, so a replica that learned of a stop from a snapshot reports its log index
-    instead.
+    A stop whose cause is unknown, as after a restore, is described by its log index.
     """
     attempts, rows = store.attempts, job.replica_rows
     rows = rows[rows != NONE]

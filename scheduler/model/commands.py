@@ -1,4 +1,4 @@
-"""The commands in the Raft log, with their versioning and encoding. Every change of replicated state is one of them.
+"""The commands in the Raft log, with their encoding. Every change of replicated state is one of them.
 
 A command carries all times, IDs and choices, so that apply is deterministic. `time_ms` is the proposer's Unix time in
 milliseconds. It is used for display and timers, never for safety.
@@ -7,12 +7,12 @@ Apply replaces one that is far from the leader's time.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import Annotated
 
 import msgspec
 from msgspec import Meta, Struct
 
+from cluster import compatibility
 from cluster.serialization.decoding import DECODE_ERRORS
 from scheduler.errors import REASON_MAX, BadCommand, CommandTooNew
 from scheduler.model.applications import ApplicationId
@@ -26,7 +26,6 @@ from scheduler.model.containers.task import (
     DataKey,
     ObjectName,
     VolumeName,
-    task_fields,
 )
 from scheduler.model.features.learning import LearnedPolicy, Mode, PolicyDecision
 from scheduler.model.features.rebalancing import MOVES_MAX, RebalancePolicy, Strategy
@@ -62,17 +61,11 @@ from scheduler.model.types import (
 )
 from scheduler.model.volumes import Entries
 
-VERSION = 6
-"""The newest command version that this build supports."""
-RULES = 6
-"""The newest version that changed the behaviour of an existing command.
-
-The leader stamps it on every entry once all replicas support it. Entries with a lower version keep the old behaviour.
-"""
-TASK_FIELD_VERSIONS: dict[str, int] = {}
-"""The command version of each field of `Task` that a supported release lacks, by its name in job files."""
+RULES_OF_0_4_0 = 18
+"""The rules of every entry of 0.3.0 and 0.4.0. Those carry a lower number, which had another meaning."""
 COMMAND_BYTES_MAX = 1 << 20
 ATOMIC_JOBS_MAX = 64
+STAMP_US_MAX = 1 << 58
 
 TimeMs = Annotated[int, Meta(ge=0, le=1 << 47)]
 """Up to the year 6429, which `datetime` can represent."""
@@ -149,6 +142,17 @@ class RecordRevert(Struct, frozen=True, gc=False, array_like=True, tag=231):
     """Refuse all later commands of this generation, because `witness` has proven that committed entries were lost."""
 
     witness: Text
+
+
+class UpgradeState(Struct, frozen=True, gc=False, array_like=True, tag=232):
+    """A part of the snapshot with which a cluster begins under new rules. See `scheduler.replication.upgrade`."""
+
+    index: Epoch
+    term: Epoch
+    """The position of the snapshot in the log."""
+    offset: Serial
+    data: bytes
+    is_last: bool
 
 
 class StopJob(Struct, frozen=True, gc=False, array_like=True, tag=3):
@@ -938,6 +942,7 @@ Command = (
     | SubmitJob
     | SubmitJobs
     | AdvanceTime
+    | UpgradeState
     | RecordRevert
     | StopJob
     | ScaleJob
@@ -1006,69 +1011,39 @@ Period = tuple[int, int]
 
 
 class Envelope(Struct, frozen=True, gc=False, array_like=True):
-    """The data of a log entry: a command and its version."""
+    """The data of a log entry: a command, and the `compatibility.RULES` that it was written for."""
 
-    version: int
+    rules: int
     command: Command
-    stamp_us: Annotated[int, Meta(ge=0, le=1 << 58)] = 0
+    stamp_us: Annotated[int, Meta(ge=0, le=STAMP_US_MAX)] = 0
     """The lowest commit timestamp that the entry may get, in Unix microseconds. The leader sets it."""
     blind: Period | None = None
     """A period in which no report could be committed. A start of 0 means the previous entry. The leader sets it."""
 
 
-class _Versioned(Struct, array_like=True):
+class _Header(Struct, array_like=True):
     """The part of an `Envelope` that every version can decode."""
 
-    version: int
+    rules: int
     command: msgspec.Raw
 
 
 # Maps are sorted as in a snapshot. Otherwise a replica that restored one could iterate them in another order.
 _encoder = msgspec.msgpack.Encoder(order="deterministic")
 _decoder = msgspec.msgpack.Decoder(Envelope)
-_version_decoder = msgspec.msgpack.Decoder(_Versioned)
+_header_decoder = msgspec.msgpack.Decoder(_Header)
 
 
-def encode(command: Command, rules: int = 1, stamp_us: int = 0, blind: Period | None = None) -> bytes:
-    """Encode a command with the lowest version that can express it, but at least `rules`.
-
-    Older replicas can therefore apply every command that uses no new feature. The leader raises `rules` before it
-    appends the entry. Callers that apply a command to a private state pass `RULES`.
+def encode(command: Command, *, stamp_us: int = 0, blind: Period | None = None) -> bytes:
+    """Encode a command for the current rules.
 
     Raises:
         BadCommand: A number or string cannot be encoded.
     """
     try:
-        return _encoder.encode(Envelope(max(version_of(command), rules), command, stamp_us, blind))
+        return _encoder.encode(Envelope(compatibility.RULES, command, stamp_us, blind))
     except (OverflowError, UnicodeEncodeError) as error:
         raise BadCommand.because(error) from None
-
-
-def version_of(command: Command) -> int:
-    """Return the lowest version that supports a command. Only commands that use a newer feature need more than 1."""
-    return max(_feature_versions(command), default=1)
-
-
-def _feature_versions(command: Struct) -> Iterator[int]:
-    """Yield the version of every newer feature that a command uses, including those of the commands inside it."""
-    match command:
-        case Once() | ChangeMember():
-            yield from _feature_versions(command.command)
-        case SubmitJob():
-            yield from _job_versions(command.job)
-        case SubmitJobs():
-            for job, _ in command.jobs:
-                yield from _job_versions(job)
-        case MergeProvisional():
-            for part in command.jobs:
-                for edit in part.edits:
-                    yield from _job_versions(edit.spec)
-
-
-def _job_versions(job: ResolvedJob) -> Iterator[int]:
-    for name in task_fields(job.workload.task):
-        if name in TASK_FIELD_VERSIONS:
-            yield TASK_FIELD_VERSIONS[name]
 
 
 def decode(data: bytes) -> Command:
@@ -1077,7 +1052,7 @@ def decode(data: bytes) -> Command:
 
 
 def decode_envelope(data: bytes) -> Envelope:
-    """Decode a command together with the version whose rules apply to it.
+    """Decode a command together with what the leader added to it.
 
     Raises:
         CommandTooNew: A newer version wrote it, so decoding could drop fields that matter.
@@ -1086,25 +1061,26 @@ def decode_envelope(data: bytes) -> Envelope:
     try:
         envelope = _decoder.decode(data)
     except DECODE_ERRORS:
-        _check_version(version_in(data))
+        check_rules(rules_in(data))
         raise
-    _check_version(envelope.version)
+    check_rules(envelope.rules)
     return envelope
 
 
-def version_in(data: bytes) -> int:
-    """Return the version of a command without decoding it, or 0 if the data is not a command."""
+def rules_in(data: bytes) -> int:
+    """Return the rules of an entry without decoding its command, or 0 if the data is not an envelope."""
     try:
-        return _version_decoder.decode(data).version
+        return max(_header_decoder.decode(data).rules, RULES_OF_0_4_0)
     except DECODE_ERRORS:
         return 0
 
 
-def _check_version(version: int) -> None:
-    if version > VERSION:
+def check_rules(rules: int) -> None:
+    """Raise CommandTooNew if these are the rules of a later version."""
+    if rules > compatibility.RULES:
         raise CommandTooNew(
-            f"the log holds a command of version {version}, but this replica supports up to {VERSION}",
-            hint="start the version of Skerry that wrote this data directory, or use an empty directory",
+            f"a newer version of Skerry wrote the log: it has rules {rules}, this version {compatibility.RULES}",
+            hint="start that version; to go back, restore a backup from before the upgrade into a new directory",
         )
 
 

@@ -27,6 +27,7 @@ from scheduler.model.networking.catalog import DYNAMIC_PORTS
 from scheduler.model.provisional import PROVISIONAL_BASE, Action, Edit, JobMerge, ProvisionalAttempt
 from scheduler.model.shares import namespace_of
 from scheduler.model.types import Exit, job_id
+from scheduler.replication.upgrade.replay import replay
 from scheduler.state import ClusterState
 from scheduler.state.apply.jobs.job_lifecycle import quarantine
 from scheduler.state.apply.merge import runtime_digest
@@ -96,20 +97,17 @@ def drop_outdated(state: ClusterState, unapplied: Sequence[messages.Entry]) -> N
     quarantine the jobs that they affect. Blocks while it replays them.
 
     Raises:
-        CommandTooNew: An entry needs a newer version.
+        EntryFailed: An entry cannot be applied.
         LogReverted: An entry halts writes.
     """
     if not unapplied:
         return
     ahead, store = state.empty(), state.store
     ahead.thaw(state.freeze())
-    for entry in unapplied:
-        if entry.kind == messages.COMMAND:
-            ahead.apply(entry.index, entry.term, entry.data)
+    replay(ahead, unapplied)
     if ahead.store.revert_witness:
         raise LogReverted.seen_by(ahead.store.revert_witness)
     store.identities, store.objects = ahead.store.identities, ahead.store.objects
-    store.log_version = ahead.store.log_version
     for job in [store.jobs.by_number[number] for number in store.jobs.available]:
         later = ahead.store.jobs.get(job.id)
         if later is None or later.stopped or later.spec != job.spec or job.spec.workload.kind == "batch":
@@ -207,8 +205,7 @@ class Fork:
             command = replace(command, network=None)
         # No report could be applied between the last committed entry and the agents' arrival at the fork.
         blind_until_ms = min(index_time_ms(entry.index), index_time_ms(self.ledger.first) + AGENT_SEARCH_MS)
-        # The rules are those of the base, so that a journal replays to the same state after an upgrade.
-        data = commands.encode(command, self.state.store.log_version, blind=(0, blind_until_ms))
+        data = commands.encode(command, blind=(0, blind_until_ms))
         return self.state.apply(entry.index, self.state.term, data)
 
     def _apply_edit(self, entry: Entry, command: SubmitJob | ScaleJob | StopJob) -> tuple[Result, list[Change]]:

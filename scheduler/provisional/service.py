@@ -17,7 +17,7 @@ from cluster.serialization.decoding import DECODE_ERRORS
 from cluster.telemetry.log import Logger
 from raft import messages
 from raft.errors import Overloaded
-from scheduler.errors import BadCommand, JobError
+from scheduler.errors import BadCommand, JobError, SnapshotTooNew
 from scheduler.leases.renewals import GRANTED, Grant, Renewal, RenewalResult
 from scheduler.model import commands
 from scheduler.model.agent_protocol import Desired
@@ -139,6 +139,8 @@ class ProvisionalService:
         try:
             if journal.exists:
                 self._load()
+        except SnapshotTooNew:  # it is not damaged, and the version that wrote it can still merge it
+            raise
         except Exception as error:  # the replica must still vote, even if the file cannot be read
             self._discard_journal(error)
 

@@ -43,6 +43,7 @@ class ReplicaCondition(Struct, frozen=True, gc=False, kw_only=True):
         is_stuck: It lags and does not advance at all, as opposed to being slow.
         consistency: A value of `ConsistencyStatus`.
         is_reverted: The cluster is known to have lost committed entries.
+        is_upgrading: Its state is that of an earlier version, and waits to be replaced.
         reaches_leader: It leads, or can serve reads over its link to the leader.
     """
 
@@ -57,6 +58,7 @@ class ReplicaCondition(Struct, frozen=True, gc=False, kw_only=True):
     commit_index: int = 0
     consistency: str = ConsistencyStatus.OK.value
     is_reverted: bool = False
+    is_upgrading: bool = False
     leader: str | None = None
     is_leader: bool = False
     reaches_leader: bool = True
@@ -94,6 +96,12 @@ IMPAIRMENTS: Final = (
         "has diverged, and its state is being restored from a snapshot",
         lambda replica: replica.consistency == ConsistencyStatus.DIVERGED,
         denies=(Duty.BE_READY, Duty.ADMIT_AGENTS, Duty.KEEP_AGENTS, Duty.FORK),
+    ),
+    # Without a leader, it is as after any restart without a quorum.
+    Impairment(
+        "is converting its state to a new version of Skerry",
+        lambda replica: replica.is_upgrading and replica.leader is not None,
+        denies=(Duty.TAKE_OVER, Duty.BE_READY, Duty.FORK),
     ),
     # A bad disk alone moves no agents, so that leases are renewed even if every disk is full.
     Impairment(

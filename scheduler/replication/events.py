@@ -3,6 +3,8 @@
 Each subscriber tracks the last log index it has seen. The changes of one index are kept or dropped together. A
 subscriber that falls behind the buffer is notified of the gap. Changes are stored as encoded JSON lines, so that they
 are encoded only once and Python's garbage collector does not traverse them.
+
+Every snapshot stores the buffer (see `history`): first its `dropped_index`, then lists of rows.
 """
 
 from __future__ import annotations
@@ -10,7 +12,7 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_right
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from operator import itemgetter
 
 import msgspec
@@ -19,9 +21,15 @@ from scheduler.model.limits import EVENT_BYTES_MAX
 from scheduler.state.results import Change
 
 CHANGES_MAX = 65_536
+_BLOCK_BYTES = 64 << 10
+"""Rows are compressed together up to this size."""
 
+_Row = tuple[int, int, bytes]
+"""(log index, number of changes, encoded lines)"""
 
 _encoder = msgspec.json.Encoder()
+_index_decoder = msgspec.msgpack.Decoder(int)
+_block_decoder = msgspec.msgpack.Decoder(list[_Row])
 
 
 def encode_lines(changes: Iterable[tuple[int, Change]], time_ms: int = 0) -> bytes:
@@ -40,8 +48,7 @@ class EventBroker:
     """
 
     def __init__(self, *, changes_max: int = CHANGES_MAX) -> None:
-        self._ring: deque[tuple[int, int, bytes]] = deque()
-        """(log index, number of changes, encoded lines)"""
+        self._ring: deque[_Row] = deque()
         self._count = 0
         self._size_bytes = 0
         self._changes_max = changes_max
@@ -65,21 +72,35 @@ class EventBroker:
         assert index > self._last, "changes arrive in log order"
         self._last = index
         if changes:
-            lines = encode_lines(((index, change) for change in changes), time_ms)
-            self._ring.append((index, len(changes), lines))
-            self._count += len(changes)
-            self._size_bytes += len(lines)
+            self._append((index, len(changes), encode_lines(((index, change) for change in changes), time_ms)))
+
+    def _append(self, row: _Row) -> None:
+        self._ring.append(row)
+        self._count += row[1]
+        self._size_bytes += len(row[2])
         while (self._count > self._changes_max or self._size_bytes > EVENT_BYTES_MAX) and len(self._ring) > 1:
             self._dropped_index, dropped, lines = self._ring.popleft()
             self._count -= dropped
             self._size_bytes -= len(lines)
 
-    def skip(self, index: int) -> None:
-        """Jump to `index` after a snapshot restore, dropping all buffered changes."""
+    def freeze(self, index: int) -> Iterator[bytes]:
+        """Return the changes up to `index` for a snapshot. The result may be read later, in another thread."""
+        return _blocks(min(self._dropped_index, index), tuple(self._ring), index)
+
+    def restore(self, index: int, frozen: Sequence[bytes] = ()) -> None:
+        """Jump to `index`, with the changes from `freeze`. Without them, all earlier changes are dropped."""
         assert index >= self._last, "the state never goes back"
         self._ring.clear()
         self._count = self._size_bytes = 0
-        self._last = self._dropped_index = index
+        self._last = index
+        self._dropped_index = _index_decoder.decode(frozen[0]) if frozen else index
+        for block in frozen[1:]:
+            for row in _block_decoder.decode(block):
+                self._append(row)
+
+    def empty(self) -> EventBroker:
+        """Return a new broker with the same limit."""
+        return EventBroker(changes_max=self._changes_max)
 
     def wake(self) -> None:
         """Wake the subscribers. Called once per applied batch."""
@@ -113,3 +134,15 @@ class EventBroker:
         except TimeoutError:
             return False
         return True
+
+
+def _blocks(dropped_index: int, rows: Sequence[_Row], last_index: int) -> Iterator[bytes]:
+    yield msgspec.msgpack.encode(dropped_index)
+    block, size_bytes = list[_Row](), 0
+    for row in rows[: bisect_right(rows, last_index, key=itemgetter(0))]:
+        block.append(row)
+        size_bytes += len(row[2])
+        if size_bytes >= _BLOCK_BYTES:
+            yield msgspec.msgpack.encode(block)
+            block, size_bytes = [], 0
+    yield msgspec.msgpack.encode(block)

@@ -83,6 +83,8 @@ class ReplicaStatus(Struct, frozen=True, array_like=True):
     """Whether the replica knows that the cluster has lost committed entries."""
     lacks_ca_key: bool = False
     """The replica uses TLS, but cannot sign certificates."""
+    is_upgrading: bool = False
+    """Its state is that of an earlier version, and waits to be replaced."""
 
     @property
     def condition(self) -> ReplicaCondition:
@@ -93,6 +95,7 @@ class ReplicaStatus(Struct, frozen=True, array_like=True):
             applied_index=self.applied_index,
             commit_index=self.commit_index,
             consistency=self.consistency,
+            is_upgrading=self.is_upgrading,
             leader=self.leader,
             reaches_leader=self.reaches_leader,
         )

@@ -51,7 +51,9 @@ TIMEOUT_S_MAX = 60.0
 """Upper bound of a forwarded request's timeout."""
 
 # Error codes that call for a retry, possibly at another replica.
-RETRYABLE_CODES = frozenset({"not-leader", "no-quorum", "proposal-dropped", "peer-unreachable", "state-diverged"})
+RETRYABLE_CODES = frozenset(
+    {"not-leader", "no-quorum", "proposal-dropped", "peer-unreachable", "state-diverged", "upgrading"}
+)
 
 OVERWRITES = (
     commands.PutObject,

@@ -21,6 +21,8 @@ WRITE_NS_PER_BYTE: Final = 30
 REPLAY_NS_MIN: Final = 4_000_000_000
 REPLAY_PER_WRITE: Final = 10
 """Applying the log takes at least this many times as long as writing snapshots, however large the state is."""
+QUICK_NS: Final = 50_000_000
+"""An idle replica writes a snapshot that takes up to this long, however short its log is."""
 
 
 def is_snapshot_due(store: StateStore, entries: int, log_bytes: int, snapshot_bytes: int) -> bool:
@@ -28,9 +30,17 @@ def is_snapshot_due(store: StateStore, entries: int, log_bytes: int, snapshot_by
     replay_ns = entries * REPLAY_NS_PER_ENTRY + log_bytes * REPLAY_NS_PER_BYTE
     if replay_ns < REPLAY_NS_MIN:
         return False
-    write_ns = (
+    return replay_ns >= REPLAY_PER_WRITE * _write_ns(store, snapshot_bytes)
+
+
+def is_quick(store: StateStore, snapshot_bytes: int) -> bool:
+    """Return whether a snapshot costs so little that an idle replica should take one."""
+    return _write_ns(store, snapshot_bytes) <= QUICK_NS
+
+
+def _write_ns(store: StateStore, snapshot_bytes: int) -> int:
+    return (
         store.attempts.table.rows * WRITE_NS_PER_ATTEMPT
         + len(store.jobs) * WRITE_NS_PER_JOB
         + snapshot_bytes * WRITE_NS_PER_BYTE
     )
-    return replay_ns >= REPLAY_PER_WRITE * write_ns

@@ -13,6 +13,7 @@ from pathlib import Path
 
 from msgspec import Struct
 
+from cluster import compatibility
 from cluster.errors import SkerryError, StoreError
 from cluster.protocols import File, Rng
 from cluster.runtime.disk import LOCK_NAME, RealDisk, RealFile
@@ -25,8 +26,10 @@ from raft.storage.identity import retired_directory
 from raft.storage.log_store import LogStore, PreviousGeneration, force_new_cluster
 from raft.storage.salvage import Salvage
 from raft.storage.snapshot_files import Reader
+from scheduler.errors import EntryFailed
 from scheduler.fsm import FSM
 from scheduler.replication.failed_entries import FailedEntry, describe_failure
+from scheduler.replication.upgrade.replay import replay
 from scheduler.state.apply.jobs.job_lifecycle import set_aside
 from scheduler.state.apply.nodes.node_lifecycle import renew_registrations
 
@@ -237,17 +240,10 @@ def _replay(store: LogStore | Salvage, until_index: int, quarantine: Sequence[st
     recovered, state = store.recovered, FSM()
     if recovered.snapshot is not None:
         state.restore(recovered.snapshot.index, recovered.snapshot.term, store.snapshots.chunks(recovered.snapshot))
-    for entry in recovered.entries:
-        if not state.index < entry.index <= until_index:
-            continue
-        if entry.kind != COMMAND:
-            state.advance(entry.index, entry.term)
-            continue
-        try:
-            state.apply(entry.index, entry.term, entry.data)
-        except Exception as error:
-            failure = describe_failure(entry, error)
-            raise RestoreError(failure.message, hint=failure.hint) from error
+    try:
+        replay(state, [entry for entry in recovered.entries if state.index < entry.index <= until_index])
+    except EntryFailed as error:
+        raise RestoreError(error.message, hint=error.hint) from error
     for name in quarantine:
         _set_aside(state, name if "/" in name else f"default/{name}")
     return state
@@ -272,6 +268,7 @@ def _freezer(state: FSM) -> Callable[[int, int], Frozen]:
     def freeze_at(index: int, term: int) -> Frozen:
         state.advance(index, term)
         state.store.revert_witness = ""  # the new generation issues higher tokens than any lost entry did
+        state.store.rules = compatibility.RULES  # every other replica gets this snapshot, so no upgrade is needed
         renew_registrations(state.store, index)
         return state.freeze()
 

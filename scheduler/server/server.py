@@ -172,6 +172,8 @@ class Replica:
                         ("provisional", self.sessions.fork_service.run()),
                         ("guard", self.sessions.consistency_guard.run()),
                         ("reverts", self.replication.revert_guard.run()),
+                        ("upgrade", self.replication.upgrade.run()),
+                        ("idle-snapshots", self.replication.idle_snapshots.run()),
                         ("read-probe", self.replication.read_probe.run()),
                         ("distant-leader", self.replication.replace_distant_leader()),
                         ("leader-loop", self._leader_loop.run()),
@@ -204,13 +206,16 @@ class Replica:
         self.context.tracer.emit("note", code=NoteCode.STORE_REVERTED, text=error.message, index=error.details["index"])
 
     async def _close(self) -> None:
-        """Shut down in order: transfer leadership, close clients, stop Raft, close peer links."""
+        """Shut down in order: transfer leadership, close clients, take a snapshot, stop Raft, close peer links."""
         await self.replication.transfer_leadership()
         try:
             async with asyncio.timeout(STOP_S):
                 self.api.events.close()
                 await self.sessions.regular_acceptor.close()
                 await self.sessions.provisional_acceptor.close()
+            if self._reverted is None and self._removed is None:
+                await self.replication.idle_snapshots.take()
+            async with asyncio.timeout(STOP_S):
                 await self.replication.driver.stop()
                 await self.replication.links.close()
         except TimeoutError:

@@ -13,10 +13,11 @@ from typing import Final, Self
 
 from msgspec.structs import replace
 
+from cluster import compatibility
 from cluster.serialization.decoding import DECODE_ERRORS
 from scheduler.engine.inputs import NO_LOAD_SCORES, ClusterView, Profile, Scorer
 from scheduler.engine.profiles import BUILT_IN
-from scheduler.errors import LogReverted
+from scheduler.errors import BadCommand, LogReverted
 from scheduler.model import commands
 from scheduler.model.agent_protocol import Assignment, StopOrder
 from scheduler.model.choices import Choice
@@ -87,54 +88,45 @@ class ClusterState(ABC):
             term: The entry's term.
             data: An encoded command envelope.
 
-        Returns:
-            The command's result. Undecodable data changes nothing and gives the code ``bad-command``.
-
         Raises:
-            CommandTooNew: The command needs a newer version. The replica must stop.
+            BadCommand: The data is not a command. Nothing has changed.
+            CommandTooNew: A newer version wrote the command. Nothing has changed.
         """
         self._check_order(index, term)
         try:
             envelope = commands.decode_envelope(data)
         except DECODE_ERRORS as error:
-            result = Result(
-                index=index,
-                code="bad-command",
-                message=f"entry {index} holds no command: {error}",
-                hint="another program wrote to this log",
+            raise BadCommand.because(error) from None
+        if self.store.revert_witness and not commands.is_allowed_after_revert(envelope.command):
+            self.advance(index, term)
+            return Result(index=index, code=LogReverted.code)
+        self.store.rules = compatibility.RULES
+        self.step_ms = clock_steps.follow(self.store, envelope.stamp_us)
+        if envelope.blind is not None:
+            clock_steps.note_blind_time(self.store, envelope.blind)
+        self.store.jobs.history.advance(envelope.stamp_us)
+        if (command := clock_steps.with_leader_time(envelope.command, envelope.stamp_us)) is not envelope.command:
+            envelope = replace(envelope, command=command)
+        self.command_time_ms = self.store.command_time_ms = getattr(envelope.command, "time_ms", 0)
+        self.command_namespace = commands.namespace_of(envelope.command)
+        for feature in self.store.features:
+            feature.before_command()
+        result = self._apply(index, envelope.command)
+        if self.store.applications.named:
+            applications.follow_removal(self.store, envelope.command)
+        if self.store.migrations.active:
+            timed = getattr(envelope.command, "command", envelope.command)
+            changes = migrations.follow(
+                self.store, index, getattr(timed, "time_ms", 0), is_blind=envelope.blind is not None
             )
-        else:
-            if self.store.revert_witness and not commands.is_allowed_after_revert(envelope.command):
-                self.advance(index, term)
-                return Result(index=index, code=LogReverted.code)
-            self.store.command_version = envelope.version
-            self.store.log_version = max(self.store.log_version, envelope.version)
-            self.step_ms = clock_steps.follow(self.store, envelope.stamp_us)
-            if envelope.blind is not None:
-                clock_steps.note_blind_time(self.store, envelope.blind)
-            self.store.jobs.history.advance(envelope.stamp_us)
-            if (command := clock_steps.with_leader_time(envelope.command, envelope.stamp_us)) is not envelope.command:
-                envelope = replace(envelope, command=command)
-            self.command_time_ms = self.store.command_time_ms = getattr(envelope.command, "time_ms", 0)
-            self.command_namespace = commands.namespace_of(envelope.command)
-            for feature in self.store.features:
-                feature.before_command()
-            result = self._apply(index, envelope.command)
-            if self.store.applications.named:
-                applications.follow_removal(self.store, envelope.command)
-            if self.store.migrations.active:
-                timed = getattr(envelope.command, "command", envelope.command)
-                changes = migrations.follow(
-                    self.store, index, getattr(timed, "time_ms", 0), is_blind=envelope.blind is not None
-                )
-                result = replace(result, changes=(*result.changes, *changes))
-            result = self._follow_progress(index, envelope.command, result)
-            self._propagate(index, envelope.command, result)
-            result = self._follow_progress(index, envelope.command, result)  # of jobs whose dependencies were just met
-            if released := self.store.retention.settle(index):
-                result = replace(result, changes=(*result.changes, *released))
-            if self.store.jobs.released:
-                secrets.drop_released(self.store.objects, self.store.jobs)
+            result = replace(result, changes=(*result.changes, *changes))
+        result = self._follow_progress(index, envelope.command, result)
+        self._propagate(index, envelope.command, result)
+        result = self._follow_progress(index, envelope.command, result)  # of jobs whose dependencies were just met
+        if released := self.store.retention.settle(index):
+            result = replace(result, changes=(*result.changes, *released))
+        if self.store.jobs.released:
+            secrets.drop_released(self.store.objects, self.store.jobs)
         self.advance(index, term)
         return result
 
@@ -197,20 +189,22 @@ class ClusterState(ABC):
         """Return a new state with the same profiles, for example to `thaw` a private copy into."""
         return type(self)(self.profiles)
 
-    def freeze(self) -> FrozenState:
-        """Return an immutable snapshot in O(pages)."""
-        return FrozenState(self.index, self.term, self.store)
+    def freeze(self, appendix: Iterable[bytes] = ()) -> FrozenState:
+        """Return an immutable snapshot in O(pages). The `appendix` is stored with it, but is no part of the state."""
+        return FrozenState(self.index, self.term, self.store, appendix)
 
-    def restore(self, index: int, term: int, chunks: Iterable[bytes]) -> None:
-        """Replace the state with the snapshot taken at `index`. On an error, nothing changes.
+    def restore(self, index: int, term: int, chunks: Iterable[bytes]) -> list[bytes]:
+        """Replace the state with the snapshot taken at `index`, and return its appendix. On an error, nothing changes.
 
         Raises:
             ValueError: `chunks` is not a complete snapshot with that index and term.
             SnapshotTooNew, SnapshotTooOld: This version does not read the snapshot's format.
         """
-        self.store = restore_store(self.empty_store(), index, term, chunks)
-        self.index, self.term = index, term
+        store = self.empty_store()
+        appendix = restore_store(store, index, term, chunks)
+        self.store, self.index, self.term = store, index, term
         self._digest = None
+        return appendix
 
     def replace_with(self, other: ClusterState) -> None:
         """Take over the content of `other`, which must not be used any more."""

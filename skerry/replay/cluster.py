@@ -63,7 +63,7 @@ class VirtualCluster:
     def apply(self, command: commands.Command) -> Result:
         """Commit a command. Its consequences follow in `settle`."""
         self.changed_ms = self.now_ms
-        return self.state.apply(self.state.index + 1, 1, commands.encode(command, commands.RULES))
+        return self.state.apply(self.state.index + 1, 1, commands.encode(command))
 
     def add_node(self, cpu_millicores: int, memory_bytes: int, gpus: Gpus) -> None:
         """Register a node, named after its slot. Raises UsageError if the state machine refuses it."""

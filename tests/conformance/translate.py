@@ -124,7 +124,7 @@ class Cluster:
         return self.state.store.jobs.by_id[f"{spec.workload.namespace}/{spec.workload.job}"]
 
     def _apply(self, command: commands.Command) -> None:
-        result = self.state.apply(self.state.index + 1, 1, commands.encode(command, commands.RULES))
+        result = self.state.apply(self.state.index + 1, 1, commands.encode(command))
         if not result.ok:
             raise ValueError(result.message)
 

@@ -22,7 +22,7 @@ from agents.network.policy import LocalWorkload
 from agents.node import data_dir
 from agents.sandboxer.messages import SandboxerHello, Usage, WorkloadRecord
 from agents.supervision import restart_inputs, restart_rules
-from cluster.compatibility import STORAGE_FORMAT
+from cluster.compatibility import RULES
 from raft import messages
 from raft.storage import identity, segments
 from raft.transport import framing
@@ -39,11 +39,12 @@ from scheduler.state.pages import Objects, Value
 
 _FIELDS = re.compile(r" \| (?=\w+: )")
 """The separator between fields. A plain `|` also occurs inside union types."""
-_BASELINE = re.compile(r", baseline \d+")
+BETWEEN_REPLICAS = ("links:", "calls:")
+"""These may change freely with `RULES`, because replicas with different rules do not link."""
 IN_BACKUPS = ("snapshots:", "results:", "logs: SnapshotHeader", "logs: Base")
 """Results are included because client sessions cache them."""
 FILE = Path(__file__).with_suffix(".txt")
-COMMANDS = f"commands, version {commands.VERSION}, baseline {STORAGE_FORMAT}"
+COMMANDS = f"commands, rules {RULES}"
 
 
 def _row_types() -> Iterator[Any]:
@@ -93,8 +94,9 @@ def structs_in(roots: tuple[Any, ...]) -> list[type[Struct]]:
 def broken(before: str, now: str) -> list[str]:
     """Return one sentence for each incompatibility between two format descriptions."""
     old, new = _parsed(before), _parsed(now)
-    if _BASELINE.findall(before) != _BASELINE.findall(now):  # only backups cross a baseline
-        old = {name: fields for name, fields in old.items() if name.startswith(IN_BACKUPS)}
+    (rules, said), (rules_now, says) = (text.partition("\n\n")[0].split("\n", 1) for text in (before, now))
+    if rules != rules_now:
+        old = {name: fields for name, fields in old.items() if not name.startswith(BETWEEN_REPLICAS)}
     found = []
     for name, fields in old.items():
         there = new.get(name, [])
@@ -102,9 +104,8 @@ def broken(before: str, now: str) -> list[str]:
             found.append(f"{name}: fields stay as they are, in their order; new ones follow")
         elif any(not field.endswith("=") for field in there[len(fields) :]):
             found.append(f"{name}: a new field needs a default, which is what older programs mean by leaving it out")
-    (version, said), (version_now, says) = (text.partition("\n\n")[0].split("\n", 1) for text in (before, now))
-    if version == version_now and said != says:
-        found.append("commands: raise STORAGE_FORMAT or, after the first tag, commands.VERSION")
+    if rules == rules_now and said != says:
+        found.append("commands: raise RULES")
     return found
 
 

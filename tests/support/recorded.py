@@ -1,6 +1,6 @@
 """Recorded command logs and the state digests they produce, to detect changes in how commands are applied.
 
-The logs come from the random histories in tests/simulation. The digests may change only with `STORAGE_FORMAT` or
+The logs come from the random histories in tests/simulation. The digests may change only with `RULES` or
 `snapshot.FORMAT`. `python -m tests.support.recorded` then recomputes them.
 """
 
@@ -13,7 +13,7 @@ from pathlib import Path
 import msgspec
 from msgspec import Struct
 
-from cluster.compatibility import STORAGE_FORMAT
+from cluster.compatibility import RULES
 from scheduler.fsm import FSM
 from scheduler.state.snapshot import FORMAT
 
@@ -31,11 +31,11 @@ class History(Struct, frozen=True):
 
 
 class Recorded(Struct, frozen=True):
-    """All histories, and the snapshot format and baseline of their digests."""
+    """All histories, and the snapshot format and rules of their digests."""
 
     format: int
     histories: tuple[History, ...]
-    baseline: int = 0
+    rules: int = 0
 
 
 def read() -> Recorded:
@@ -46,7 +46,7 @@ def read() -> Recorded:
 def write(logs: Sequence[Sequence[bytes]]) -> None:
     """Save these logs with the digests that the current code produces."""
     histories = tuple(History(tuple(log), tuple(digests(log))) for log in logs)
-    FILE.write_bytes(lzma.compress(msgspec.msgpack.encode(Recorded(FORMAT, histories, STORAGE_FORMAT)), preset=9))
+    FILE.write_bytes(lzma.compress(msgspec.msgpack.encode(Recorded(FORMAT, histories, RULES)), preset=9))
 
 
 def digests(log: Sequence[bytes]) -> Iterator[str]:
@@ -60,5 +60,5 @@ def digests(log: Sequence[bytes]) -> Iterator[str]:
 
 if __name__ == "__main__":
     kept = read()
-    assert (kept.format, kept.baseline) != (FORMAT, STORAGE_FORMAT), "see Change a format in CONTRIBUTING.md"
+    assert (kept.format, kept.rules) != (FORMAT, RULES), "see Change a format in CONTRIBUTING.md"
     write([history.log for history in kept.histories])

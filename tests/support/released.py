@@ -1,7 +1,7 @@
 """What each release wrote to disks and to the network, frozen so that later code must still read it.
 
-``python -m tests.support.released`` records the version in pyproject.toml, or ``unreleased`` while the changelog has
-such a section. It replaces an earlier recording, so never run it for a published version. It needs root.
+``python -m tests.support.released FILE`` records this checkout, as root. ``python -m tools.fixtures`` runs it for a
+release.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import functools
 import json
 import lzma
 import os
+import sys
 import tempfile
 import tomllib
 from collections.abc import Iterator, Sequence
@@ -33,7 +34,6 @@ from cluster.serialization.decoding import DECODE_ERRORS
 from raft.core.log import EMPTY_BASE, next_hash
 from raft.messages import COMMAND, Base, Entry, HardState, SnapshotHeader
 from raft.storage.log_store import LogStore
-from raft.transport import framing
 from scheduler.fsm import FSM
 from scheduler.model import agent_protocol
 from scheduler.model.features.learning import ACTIONS, FEATURES, Layer, Network
@@ -86,12 +86,8 @@ def read(version: str, directory: Path = DIRECTORY) -> Release:
 
 
 def protocols() -> dict[str, int]:
-    """Return the versions that both ends of a connection must share."""
-    return {
-        "links": framing.PROTOCOL_VERSION,
-        "agents": agent_protocol.PROTOCOL_VERSION,
-        "sandboxers": protocol.PROTOCOL_VERSION,
-    }
+    """Return the versions that an agent must share with the other end of each connection."""
+    return {"agents": agent_protocol.PROTOCOL_VERSION, "sandboxers": protocol.PROTOCOL_VERSION}
 
 
 def unreadable_samples(release: Release) -> list[str]:
@@ -102,20 +98,27 @@ def unreadable_samples(release: Release) -> list[str]:
     return [
         f"{section}: {name}"
         for section, name, data in release.samples
-        if not any(_keeps(kind, data) for kind in current.get((section, RENAMED.get(name, name)), ()))
+        if not f"{section}:".startswith(formats.BETWEEN_REPLICAS)
+        and not any(_keeps(kind, data) for kind in current.get((section, RENAMED.get(name, name)), ()))
     ]
 
 
-def check_replica(replica: Replica, directory: Path) -> None:
-    """Start from the directory as an upgraded replica does. It must agree with one that applied the whole log."""
+def check_replica(replica: Replica, directory: Path, *, has_same_placements: bool) -> None:
+    """Apply the directory's log, from its snapshot and from its start.
+
+    These logs are random, and hold reports of attempts that were never placed. An upgrade would believe those, so its
+    replay is tested on the logs of real clusters instead.
+    """
     unpack(replica.files, directory)
     with contextlib.closing(_open(directory)) as store:
         snapshot, entries = store.recovered.snapshot, store.recovered.entries
         assert snapshot is not None, "the snapshot is not recognised"
         restored = FSM()
         restored.restore(snapshot.index, snapshot.term, store.snapshots.chunks(snapshot))
-    assert _facts(_apply(restored, entries[snapshot.index :])) == replica.facts, "the state has another meaning"
-    assert restored.digest() == _apply(FSM(), entries).digest(), "the snapshot and the log give different states"
+    for state in (restored, FSM()):
+        facts = _facts(_apply(state, entries[state.index :]))
+        assert _versions(facts) == _versions(replica.facts), "the state has other jobs"
+        assert facts == replica.facts or not has_same_placements, "the state has another meaning"
 
 
 def check_agent(release: Release, directory: Path) -> None:
@@ -175,6 +178,10 @@ def _facts(state: FSM) -> Any:
         for node in state.store.nodes.slot_of
     }
     return json.loads(msgspec.json.encode({"jobs": jobs, "nodes": nodes}))
+
+
+def _versions(facts: Any) -> dict[str, int]:
+    return {job: version for job, (version, _) in facts["jobs"].items()}
 
 
 def _attempts(data: bytes) -> Any:
@@ -257,16 +264,12 @@ def record(directory: Path) -> Release:
 
 
 def current_version() -> str:
-    root = Path(__file__).parents[2]
-    if "\n## Unreleased\n" in (root / "CHANGELOG.md").read_text():
-        return "unreleased"
-    return str(tomllib.loads((root / "pyproject.toml").read_text())["project"]["version"])
+    return str(tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())["project"]["version"])
 
 
 if __name__ == "__main__":
     patch_asyncio_timeout()
     with tempfile.TemporaryDirectory() as temporary:
         encoded = lzma.compress(msgpack.encode(record(Path(temporary))), preset=9)
-    DIRECTORY.mkdir(exist_ok=True)
-    (DIRECTORY / f"{current_version()}.xz").write_bytes(encoded)
-    print(f"recorded {current_version()} in {len(encoded)} bytes")
+    with open(sys.argv[1], "xb") as file:  # a release is never recorded again
+        file.write(encoded)

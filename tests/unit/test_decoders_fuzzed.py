@@ -33,7 +33,7 @@ from raft.messages import Base, Configuration, Entry, HardState, Message, Snapsh
 from raft.storage.segments import decode_body, decode_header, encode_body, encode_frame
 from raft.storage.snapshot_files import SnapshotDamaged, read_file, write_file
 from raft.transport import framing
-from scheduler.errors import CommandTooNew, SnapshotTooNew, SnapshotTooOld
+from scheduler.errors import BadCommand, CommandTooNew, SnapshotTooNew, SnapshotTooOld
 from scheduler.fsm import FSM
 from scheduler.model import commands
 from scheduler.model.containers.task import Task
@@ -177,13 +177,13 @@ def test_undecodable_input_raises_our_own_error(name: str) -> None:
 
 
 def test_arbitrary_entry_leaves_the_state_usable() -> None:
-    """An exception here would crash all replicas at once, and again at every restart."""
+    """The leader admits whatever decodes. Any other exception would crash all replicas, again at every restart."""
     state = FSM()
 
     def apply(data: bytes) -> None:
         state.apply(state.index + 1, 1, data)
 
-    fuzz(of(commands.Envelope), apply, (CommandTooNew,))
+    fuzz(of(commands.Envelope), apply, (BadCommand, CommandTooNew))
 
 
 @pytest.mark.parametrize(
@@ -199,7 +199,8 @@ def test_arbitrary_entry_leaves_the_state_usable() -> None:
 def test_command_with_invalid_job_is_rejected(field: str, value: object) -> None:
     spec = job(ports=(80,), on_disconnect="stop")
     force_setattr(spec if field == "priority" else spec.workload, field, value)
-    assert SchedulerWorld("a1").submit(spec).code == "bad-command"
+    with pytest.raises(BadCommand):
+        SchedulerWorld("a1").submit(spec)
 
 
 def test_replica_handles_any_message_or_raises_protocol_violation() -> None:

@@ -15,6 +15,7 @@ from chaos.trace.faults import FaultInterval, fault_intervals, known_faults, sep
 from chaos.trace.raft_state import (
     SNAPSHOT_INSTALL,
     SNAPSHOT_WRITE,
+    STATE_REBUILD,
     STATE_REFETCH,
     STATE_REPLACED,
     Configuration,
@@ -381,7 +382,7 @@ class CommitContiguous(Rule):
     def on_disk(self, event: Event) -> None:
         """Continue from the index of an installed snapshot."""
         incarnation, index = (event.n, event.inc), event.number("index")
-        if event.get("op") == STATE_REFETCH:
+        if event.get("op") in (STATE_REFETCH, STATE_REBUILD):
             self._last["apply", incarnation] = event
         if event.get("op") != SNAPSHOT_INSTALL:
             return

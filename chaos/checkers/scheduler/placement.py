@@ -522,17 +522,20 @@ class _Bindings:
 def deterministic_apply(trace: Trace) -> Finding:
     """Check that every replica makes the same changes at the same index (Raft paper §5.4.3).
 
-    Between different versions, as during an upgrade, only the fields that both trace are compared.
+    Between different versions, as during an upgrade, only the fields that both trace are compared. An upgrade's replay
+    of older entries is left out, because it follows other rules. `upgrade_agreement` covers its outcome.
     """
     verdict = Verdict("deterministic-apply")
     versions = {(event.n, event.inc): event.text("revision") for event in trace.kind("meta")}
     first_seen: dict[int, tuple[Incarnation, list[Event]]] = {}
     streams = applied_streams(trace, "place", "node", "job")
     ends = {incarnation: max(event.number("index") for event in events) for incarnation, events in streams.items()}
+    replayed = {(event.n, event.inc): event.number("index") for event in _upgrade_steps(trace, "replay")}
     for incarnation, events in sorted(streams.items()):
         by_index: dict[int, list[Event]] = {}
         for event in events:
-            by_index.setdefault(event.number("index"), []).append(event)
+            if event.number("index") > replayed.get((event.n, event.inc), 0):
+                by_index.setdefault(event.number("index"), []).append(event)
         for index, own_events in by_index.items():
             other, theirs = first_seen.setdefault(index, (incarnation, own_events))
             if other == incarnation:
@@ -543,6 +546,23 @@ def deterministic_apply(trace: Trace) -> Finding:
             equal = eq if _version(versions, incarnation) == _version(versions, other) else _agree
             _compare(verdict, index, theirs, own_events, equal, tolerant=partial)
     return verdict.finding("no index was applied twice")
+
+
+def upgrade_agreement(trace: Trace) -> Finding:
+    """Check that all replicas begin with the same state after an upgrade has changed the rules of apply."""
+    verdict = Verdict("upgrade-agreement")
+    first_seen: dict[int, Event] = {}
+    for event in _upgrade_steps(trace, "install"):
+        first = first_seen.setdefault(event.number("index"), event)
+        verdict.checked += first is not event
+        if event.text("digest") != first.text("digest"):
+            text = f"{first.n} and {event.n} installed different states at index {event.number('index')}"
+            verdict.violated(text, first, event)
+    return verdict.finding("no two replicas were upgraded")
+
+
+def _upgrade_steps(trace: Trace, step: str) -> list[Event]:
+    return [event for event in trace.kind("upgrade") if event.text("do") == step]
 
 
 def _version(versions: dict[Incarnation, str], incarnation: Incarnation) -> str:

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from numpy.typing import NDArray
 
 from chaos.simulation.mutations.registry import mutation
+from cluster import compatibility
 from cluster.sharding import Ring, position
 from scheduler.engine.rules.memory import MemoryPool
 from scheduler.engine.rules.resources import port_key
@@ -23,7 +24,8 @@ from scheduler.model.networking.network import ClusterNetwork
 from scheduler.model.rollout import Fleet, Step, _surge, next_step
 from scheduler.model.types import BoundMemory, UpdatePolicy
 from scheduler.model.volumes import AssignedVolume, VolumeState
-from scheduler.replication.versions import VersionGate
+from scheduler.replication.state_machine import Loaded, RaftStateMachine
+from scheduler.replication.upgrade.parts import UpgradedSnapshot
 from scheduler.state.apply.nodes.attributes import _eviction_deadlines
 from scheduler.state.apply.placement import reservation
 from scheduler.state.apply.placement.checks import check_job
@@ -597,11 +599,14 @@ def nothing_is_foreign(store: StateStore, member: Member) -> bool:
 
 
 @mutation(
-    "rules-fall-back",
-    replaces="scheduler.replication.versions:VersionGate._floor",
-    checker="rules-never-fall",
-    lesson="a disconnected replica may be an old one, but must not bring back old rules after an upgrade",
+    "upgrade-keeps-own-state",
+    replaces="scheduler.replication.state_machine:RaftStateMachine._load_upgraded",
+    checker="upgrade-agreement",
+    lesson="replicas have snapshots at different indexes, so after a change of rules all must take the leader's state",
 )
-def forget_log_version(self: VersionGate) -> int | None:
-    """Choose each entry's rules only from the replicas that are connected now."""
-    return 0
+def keep_own_state(self: RaftStateMachine, snapshot: UpgradedSnapshot) -> Loaded:
+    """Continue from this replica's own snapshot."""
+    state = self.state.empty()
+    state.thaw(self.state.freeze())
+    state.store.rules = compatibility.RULES
+    return Loaded(state, ())

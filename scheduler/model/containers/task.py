@@ -848,11 +848,6 @@ def is_pod(task: Task) -> bool:
     )
 
 
-def task_fields(task: Task) -> list[str]:
-    """Return the job file's names of the fields that differ from their defaults."""
-    return list(msgspec.to_builtins(task))
-
-
 def shown_task(task: Task, *, reveal: bool) -> Task:
     """Return the task for a description of a job: without `env`, and redacted unless `reveal` is set."""
     return msgspec.structs.replace(task if reveal else redacted(task), env={})

@@ -17,10 +17,13 @@ from cluster.runtime.majority_clock import MajorityClock
 from cluster.telemetry.audit import AuditLog
 from cluster.trace_codes import NoteCode
 from raft.errors import StoreReverted
+from raft.messages import COMMAND
 from raft.storage.identity import REVERTED_NAME
 from raft.storage.log_store import LogStore
 from scheduler.encryption import Keyring, read_key_file
+from scheduler.errors import CommandTooNew
 from scheduler.fsm import FSM
+from scheduler.model.commands import check_rules, rules_in
 from scheduler.provisional.journal import FILE_NAME as JOURNAL_NAME
 from scheduler.replication.timestamps import CommitClock, last_stamp_us
 from scheduler.server.identity import load_credentials
@@ -84,6 +87,7 @@ class ReplicaContext:
             retire_damaged=len(settings.peers) > 1 or bool(settings.join) or REVERTED_NAME in self.disk.names(),
             keep=[JOURNAL_NAME],  # peers can replace the log, but no peer has the provisional edits
         )
+        self._refuse_newer_log(store)
         self.tracer = host.tracer(
             settings.id,
             config.trace.dir,
@@ -96,6 +100,15 @@ class ReplicaContext:
         self._stamp_at_start_us = last_stamp_us(store.recovered.entries)
         audit_directory = Path(settings.data_dir, "audit")
         self.audit_log = AuditLog(audit_directory, settings.id, config.security.audit_bytes_max, self.wall_ms)
+
+    def _refuse_newer_log(self, store: LogStore) -> None:
+        """Raise CommandTooNew now. Apply would do so only after this replica had voted, and perhaps led."""
+        entries = store.recovered.entries
+        try:
+            check_rules(max((rules_in(entry.data) for entry in entries if entry.kind == COMMAND), default=0))
+        except CommandTooNew:
+            store.close()
+            raise
 
     def _report_log_damage(self, store: LogStore) -> str:
         """Log and trace any damage that opening the store found, and return a line about it for the status, or ""."""

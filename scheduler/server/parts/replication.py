@@ -17,17 +17,19 @@ from raft.messages import Message, Space
 from raft.node.driver import Driver
 from raft.transport.transport import LinkIdentity, PeerTransport
 from scheduler.leases.table import MS_NS
-from scheduler.model.commands import VERSION, Command
+from scheduler.model.commands import Command
+from scheduler.replication.admission import Admission
 from scheduler.replication.blindness import BlindnessDetector
 from scheduler.replication.condition import Duty, ReplicaCondition
 from scheduler.replication.distant_leader import ASK_TIMEOUT_S, quorum_round_trip_s, replace_distant_leader
 from scheduler.replication.events import EventBroker
+from scheduler.replication.idle_snapshots import IdleSnapshots
 from scheduler.replication.proposals import PROPOSE, Proposals
 from scheduler.replication.read_probe import ReadProbe
 from scheduler.replication.reverts import RevertGuard
 from scheduler.replication.rpc import Replicas
 from scheduler.replication.state_machine import RaftStateMachine
-from scheduler.replication.versions import VersionGate, log_version
+from scheduler.replication.upgrade.proposer import UpgradeProposer
 from scheduler.server.parts.context import ReplicaContext
 from scheduler.server.parts.roster import Roster
 from scheduler.state.results import decode_result, encode_result
@@ -145,7 +147,9 @@ class ReplicationLayer:
             trace=context.tracer,
             log=context.log,
         )
-        self.machine.on_applied.append(self.revert_guard.applied)
+        self.upgrade = UpgradeProposer(driver=self.driver, machine=self.machine, trace=context.tracer, log=context.log)
+        self.idle_snapshots = IdleSnapshots(self.driver, self.machine)
+        self.machine.on_applied += [self.revert_guard.applied, self.upgrade.applied, self.idle_snapshots.applied]
         self.driver.on_members.append(self._members_changed)
         self._members_changed()
 
@@ -161,7 +165,6 @@ class ReplicationLayer:
                 retired=self.roster.retired_stores,
                 members=lambda: tuple(self.roster.joined()),
                 address=config.replica.peers[context.node],
-                command_version=VERSION,
             ),
             peers=dict(config.replica.peers),
             gate=context.gate,
@@ -181,11 +184,8 @@ class ReplicationLayer:
 
     def _create_driver(self, check_command: Callable[[Command], Command]) -> Driver:
         context, host, store = self._context, self._context.host, self._context.log_store
-        version_gate = VersionGate(
-            context.node,
-            self._member_versions,
-            reached=self._log_version,
-            term=lambda: self.driver.core.term,
+        admission = Admission(
+            is_upgrading=lambda: not self.machine.is_usable,
             check=check_command,
             stamp=context.commit_clock.stamp,
             blind=self.blindness.proposing,
@@ -202,7 +202,7 @@ class ReplicationLayer:
             observer=context.tracer,
             threads=host.threads,
             off_cpu_ns=host.off_cpu_ns,
-            admit=version_gate.admit,
+            admit=admission.admit,
         )
 
     def leader(self) -> str | None:
@@ -229,6 +229,7 @@ class ReplicationLayer:
             commit_index=core.commit_index,
             consistency=driver.consistency.value,
             is_reverted=self.revert_guard.is_halted(),
+            is_upgrading=not self.machine.is_usable,
             leader=core.leader,
             is_leader=is_leader,
             reaches_leader=is_leader or self.read_probe.link_serves_reads(),
@@ -297,17 +298,6 @@ class ReplicationLayer:
     async def _successor_round_trips_s(self) -> dict[str, float]:
         responses, _ = await self._round_trips.ask_all(None)
         return {peer: responses[peer] for peer in self._followers_fit_for(Duty.TAKE_OVER) if peer in responses}
-
-    def _member_versions(self) -> dict[str, int | None]:
-        """Return the command version of each other replica, or None for a member that is disconnected."""
-        members = [member for member in self.roster.joined() if member != self._context.node]
-        return {**dict.fromkeys(members), **self.links.command_versions()}
-
-    def _log_version(self) -> int | None:
-        core = self.driver.core
-        if core.role is not Role.LEADER:
-            return None  # Raft rejects the proposal
-        return log_version(core.log, self._context.state)
 
     def _members_changed(self) -> None:
         self.links.set_peers(self.roster.addresses())

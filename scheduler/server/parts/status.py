@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from cluster.identity.enrolment import Renewer
 from raft.node.telemetry import DriverStatus, describe_slow_disks
+from raft.transport.framing import OTHER_RULES_HINT
 from scheduler.replication.condition import ReplicaCondition
 from scheduler.replication.consistency import StateDigester
 from scheduler.replication.health import STATUS_RPC, ClusterHealth, ReplicaStatus
@@ -71,6 +72,8 @@ class StatusReporter:
         alerts = (
             "" if self._is_repaired else context.log_damage,
             replication.revert_guard.alert,
+            _version_alert(context.node, replication.links.peers_with_other_rules()),
+            replication.upgrade.alert,
             sessions.consistency_guard.alert,
             self._node_leases.alert,
             *self._node_leases.duplicate_alerts(),
@@ -94,6 +97,7 @@ class StatusReporter:
             version=context.host.version,
             warning="\n".join(warning for warning in warnings if warning),
             is_reverted=condition.is_reverted,
+            is_upgrading=condition.is_upgrading,
             topology=context.config.links.topology,
             routes=replication.links.routes(),
             clock_error_us=context.commit_clock.error_us,
@@ -108,6 +112,12 @@ class StatusReporter:
     def _skew_alert(self) -> str:
         problem = self._context.wall_clock.problem
         return problem and f"the clock of replica {self._context.node} {problem}; it uses their time"
+
+
+def _version_alert(node: str, peers: list[str]) -> str:
+    if not peers:
+        return ""
+    return f"replica {node} runs another version of Skerry than {', '.join(peers)}; {OTHER_RULES_HINT}"
 
 
 def _disk_alert(node: str, condition: ReplicaCondition) -> str:

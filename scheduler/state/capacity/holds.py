@@ -36,7 +36,7 @@ class HoldKind(StrEnum):
     SYSTEM = "system"
     """Never stored. See `system_claims`."""
     RESTART = "restart"
-    """Occurs only in backups of 0.3.0, and becomes a placeholder."""
+    """Occurs only in snapshots of 0.3.0, and becomes a placeholder."""
 
 
 ALL_KINDS: Final = tuple(HoldKind)
@@ -62,7 +62,7 @@ class Hold(Struct, frozen=True, gc=False, array_like=True):
     """The Unix time at which a reservation was made."""
     inherited_from: int = NONE
     amounts: tuple[tuple[str, int], ...] = ()
-    """This and `inherited_from` are set only in the restart holds of a 0.3.0 backup. See `Retention.convert_holds`."""
+    """This and `inherited_from` are set only in the restart holds of 0.3.0. See `snapshot_migrations`."""
     cooldown_ms: int = 0
     """The length of the `Cooldown` that begins when a reservation's job is placed."""
 

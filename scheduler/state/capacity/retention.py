@@ -114,7 +114,7 @@ class Retention:
     def keep_quota(self, job: JobRecord, row: int, now_ms: int) -> None:
         """Move a lost attempt's quota into a shared placeholder. The attempt is uncharged, and has no successor."""
         if self._namespaces.has_quota(job.namespace) and not job.stopped:
-            self._share(job, NONE, self._attempts.usage(row), self._count_of(job, row), now_ms)
+            self.share(job, NONE, self._attempts.usage(row), self._count_of(job, row), now_ms)
 
     def will_be_kept_from(self, job: JobRecord, row: int) -> bool:
         """Return whether a stopping attempt's resources will stay with its own job, out of reach of `job`.
@@ -209,7 +209,7 @@ class Retention:
             rest[slot] = places.minus(rest.get(slot, NOTHING), placeholders.ledger.of_attempt(rows[0]).place)
             rest[NONE] = places.minus(quota, job.usage) if self._namespaces.has_quota(job.namespace) else NOTHING
             for where, place in sorted(rest.items()):
-                self._share(stored, where, place, min(counts), now_ms)
+                self.share(stored, where, place, min(counts), now_ms)
         for placeholder in sorted(lower, key=_rank):
             self._put(placeholder)
         self.note_freed(slot)  # a nomination may have kept a placeholder out
@@ -252,7 +252,7 @@ class Retention:
         """
         job, ordinal, slot = self._jobs.by_number[added.job], added.ordinal, added.slot
         if ordinal == SHARED:
-            self._share(job, slot, added.place, added.count, added.since_ms)
+            self.share(job, slot, added.place, added.count, added.since_ms)
             return
         place: Place = added.place
         count = added.count
@@ -266,7 +266,7 @@ class Retention:
             kept = kept if self._was_reserved(job, ordinal) else places.without(kept, COPY)
             rest = places.without(rest, COPY)
         if rest and (shares_rest or (not kept and self._expects_attempt(job, ordinal))):
-            self._share(job, slot, rest, count, added.since_ms)
+            self.share(job, slot, rest, count, added.since_ms)
         if kept:
             self._put(self._new(job, ordinal, slot, kept, count, added.since_ms))
 
@@ -284,7 +284,7 @@ class Retention:
             job.rollout.is_active or self._attempts.stop_index[job.newest_row(ordinal)] >= job.submitted_index
         )
 
-    def _share(self, job: JobRecord, slot: int, place: Place, count: int, now_ms: int) -> None:
+    def share(self, job: JobRecord, slot: int, place: Place, count: int, now_ms: int) -> None:
         """Add to a shared placeholder whatever part of a place is free, and of use to the job."""
         placeholders, before = self._placeholders, self._placeholders.of(job, SHARED).get(slot)
         if before is not None and before.version != job.version:
@@ -384,7 +384,7 @@ class Retention:
         job, slot = self._revisions.record(self._jobs.by_number[placeholder.job], placeholder.ordinal), placeholder.slot
         fits = self._placeholders.free_part(job, slot, placeholder.place) == placeholder.place
         if placeholder.ordinal == SHARED or (slot == NONE and not fits):  # any part of it is of use
-            self._share(job.stored, slot, placeholder.place, placeholder.count, placeholder.since_ms)
+            self.share(job.stored, slot, placeholder.place, placeholder.count, placeholder.since_ms)
             return
         is_charged = slot == NONE or (fits and self.suits(job, slot))
         self._placeholders.put(replace(placeholder, is_charged=is_charged))
@@ -559,20 +559,6 @@ class Retention:
                 for placeholder in before:
                     self._add(placeholder)
                 self._jobs.unblock_events += 1
-
-    def convert_holds(self, index: int) -> None:
-        """Turn the restart holds in a backup that 0.3.0 made at a log index into placeholders."""
-        holds = self._holds.pop_all(HoldKind.RESTART)
-        for job, hold in holds:
-            if hold.ordinal == SHARED:
-                for slot in (hold.slot, NONE) if self._namespaces.has_quota(job.namespace) else (hold.slot,):
-                    self._share(job, slot, dict(hold.amounts), job.spec.replicas, hold.since_ms)
-                continue
-            row = job.newest_row(hold.ordinal if hold.inherited_from == NONE else hold.inherited_from)
-            if row != NONE and not self._attempts.is_live(row) and (ended := self.before_end(row)):
-                self.keep(ended, self._attempts.ended_ms[row])
-        if holds:
-            self.settle(index)
 
 
 def _rank(placeholder: Placeholder) -> tuple[object, ...]:

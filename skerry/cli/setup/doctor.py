@@ -374,7 +374,7 @@ def check_status(status: StatusResponse, own_version: str) -> Iterator[Finding]:
     programs = sorted({row.program for row in status.replicas if row.program})
     mixed = len(programs) > 1 or any(program.partition("+")[0] != own_version for program in programs)
     problem = f"replicas run {', '.join(programs)}; this command is {own_version}" if mixed else ""
-    yield _judge("versions", ", ".join(programs), problem, "finish the upgrade, one replica at a time")
+    yield _judge("versions", ", ".join(programs), problem, "install one version everywhere, and restart the replicas")
     if errors := [f"{row.id} {format_clock_error(us)}" for row in status.replicas if (us := row.clock_error_us)]:
         yield Finding("clock error", "ok", ", ".join(errors))  # an error that is too large for commit wait is an alert
     for alert in (*status.alerts, *status.warnings):

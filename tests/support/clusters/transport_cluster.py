@@ -73,7 +73,6 @@ class Member:
                 self.cluster,
                 lambda: self.cluster_id,
                 retired=lambda: self.retired,
-                command_version=int(self.node[1:]),
             ),
             peers=addresses,
             gate=Gate("", self.token),

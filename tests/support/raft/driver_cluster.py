@@ -58,6 +58,8 @@ class HangingDisk:
 class Memory:
     """A state machine that stores its entries. The result of a command is the command's data."""
 
+    is_usable = True
+
     def __init__(self) -> None:
         self.entries: list[Entry] = []
         self.fail_on = b""

@@ -67,6 +67,8 @@ class Replica:
     Each start increments `incarnation`, which cancels events scheduled for an earlier one.
     """
 
+    is_usable = True
+
     def __init__(self, cluster: PowerCluster, name: str, disk: FaultyDisk) -> None:
         self.cluster = cluster
         self.name = name

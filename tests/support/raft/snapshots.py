@@ -27,6 +27,8 @@ from tests.support.raft.invariants import Invariants, Violation
 class Ledger:
     """A state machine whose whole state is one number, which every applied entry changes."""
 
+    is_usable = True
+
     def __init__(self, name: str) -> None:
         self.name = name
         self.index = 0

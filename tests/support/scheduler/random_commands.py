@@ -5,10 +5,13 @@ from __future__ import annotations
 from collections import Counter
 from typing import Any
 
+import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from agents.supervision.reconcile import Reconciler
+from cluster import compatibility
+from scheduler.errors import BadCommand
 from scheduler.explain.placement import explain
 from scheduler.fsm import FSM
 from scheduler.model import commands, resources
@@ -335,12 +338,13 @@ class RandomCommands(RuleBasedStateMachine):
     def wait(self, by_ms: int) -> None:
         self.now_ms += by_ms
 
-    @rule(data=st.binary(max_size=30).filter(lambda data: commands.version_in(data) <= commands.VERSION))
+    @rule(data=st.binary(max_size=30).filter(lambda data: commands.rules_in(data) <= compatibility.RULES))
     def garbage(self, data: bytes) -> None:
         """Random bytes that look like a newer version's command are left out, because those stop a replica."""
         index = self.state.index + 1
         for state in (self.state, self.mirror_of, self.restarted):
-            assert state.apply(index, 1, data).code == "bad-command"
+            with pytest.raises(BadCommand):
+                state.apply(index, 1, data)
 
     @rule()
     def restart(self) -> None:

@@ -94,7 +94,7 @@ class SchedulerWorld:
             self.register(node, cpu=cpu, memory=memory, pids=pids)
 
     def apply(self, command: commands.Command) -> Any:
-        data = commands.encode(command, commands.RULES)
+        data = commands.encode(command)
         self.log.append(data)
         return self.state.apply(self.state.index + 1, 1, data)
 

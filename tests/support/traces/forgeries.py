@@ -163,8 +163,9 @@ def own_report(made: TraceBuilder) -> None:
     made.emit("n1", "inv", name="apply", ok=False, why="it broke")
 
 
-def rules_fell(made: TraceBuilder) -> None:
-    made.emit("n1", "inv", name="rules-never-fall", ok=False, why="entry 9 has the rules of version 5")
+def upgraded_differently(made: TraceBuilder) -> None:
+    for node in ("n1", "n2"):
+        made.emit(node, "upgrade", do="install", index=9, rules=19, digest=f"of {node}")
 
 
 def job_quarantined(made: TraceBuilder) -> None:
@@ -213,7 +214,7 @@ FORGERIES: list[tuple[Callable[[TraceBuilder], None], str]] = [
     (overwritten, "commit-durability"),
     (forgotten_after_restart, "commit-durability"),
     (own_report, "internal-assertions"),
-    (rules_fell, "rules-never-fall"),
+    (upgraded_differently, "upgrade-agreement"),
     (job_quarantined, "internal-assertions"),
     (two_at_once, "at-most-one-process"),
     (stopped_by_nobody, "no-unrequested-stop"),

@@ -397,7 +397,8 @@ def check_accounting(state: FSM) -> str:
 
 def check_limit_usage(state: FSM) -> str:
     """Check that the usage of limits, which is kept incrementally, equals the recount after loading a snapshot."""
-    store, loaded = state.store, restore_store(state.empty_store(), state.index, state.term, state.freeze().chunks())
+    store, loaded = state.store, state.empty_store()
+    restore_store(loaded, state.index, state.term, state.freeze().chunks())
     for namespace in sorted(store.usage.by_namespace | loaded.usage.by_namespace):
         kept, counted = (
             (source.usage.of(namespace), source.dynamic_ports.held_by(namespace)) for source in (store, loaded)

@@ -10,6 +10,7 @@ import pytest
 from cluster.errors import PeerError, PeerNotReached, PeerUnreachable
 from cluster.runtime.clock import SystemClock
 from raft.errors import NotLeader
+from raft.transport import outbound
 from raft.transport.framing import Pong, Request
 from testbed.polling import eventually
 from tests.support.clusters.transport_cluster import Member, append, both_up, is_up, pair, reply
@@ -27,12 +28,14 @@ async def test_messages_arrive_in_order_in_both_directions():
         assert [m.match_index for _, m in one.heard] == list(range(200))
 
 
-async def test_linked_peers_learn_each_others_command_version():
+async def test_peers_with_other_rules_do_not_link_and_are_named(monkeypatch):
+    monkeypatch.setattr(outbound, "PROTOCOL_VERSION", outbound.PROTOCOL_VERSION - 1)
     async with pair() as (one, two, _):
+        await eventually(lambda: one.links.peers_with_other_rules() == ["n2"], "n2 has refused")
+        assert (one.links.linked_peers(), two.links.linked_peers()) == ([], [])
+        monkeypatch.undo()
         await both_up(one, two)
-        assert (one.links.command_versions(), two.links.command_versions()) == ({"n2": 2}, {"n1": 1})
-        await two.stop()
-        await eventually(lambda: one.links.command_versions() == {}, "n2 is gone")
+        assert one.links.peers_with_other_rules() == []
 
 
 async def test_messages_from_one_loop_iteration_share_a_frame():

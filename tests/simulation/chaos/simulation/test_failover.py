@@ -125,6 +125,6 @@ def test_invalid_forwarded_proposals_are_rejected_without_a_failover() -> None:
         trio.world.run_for(1)
         trio.writing = True
         trio.world.run_for(0.5)
-        assert codes == ["not-upgraded", "bad-command", "bad-command"]
+        assert codes == ["bad-command", "bad-command", "bad-command"]
         assert trio.acknowledged
         assert len(trio.led) == 1

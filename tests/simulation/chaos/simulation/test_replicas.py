@@ -16,9 +16,6 @@ from chaos.simulation.membership import Membership
 from chaos.simulation.profile import Profile, Transport, draw_profile
 from chaos.simulation.world import ProcessHost, World
 from cluster.faults.effects import LinkEffect, NodeEffect
-from raft.transport.transport import PeerTransport
-from scheduler.errors import NotUpgraded
-from scheduler.model.commands import RULES, VERSION
 from testbed.sim.settings import quiet
 from tests.support.sim.replicas import NAMES, SimReplicas
 
@@ -94,50 +91,6 @@ def test_killed_leader_is_replaced_and_acknowledged_writes_survive(transport: Tr
         assert bed.has_group(first, "between")
 
     run(2, story, transport)
-
-
-def test_leader_rejects_commands_from_a_newer_version() -> None:
-    newer = msgspec.msgpack.encode((VERSION + 1, [7, "a1", "cordoned", 1, "more"]))
-
-    async def story(bed: SimReplicas) -> None:
-        leader = await bed.leader()
-        replicas = dict(bed.cluster._running())
-        known = {name: VERSION for name in NAMES if name != leader}
-        await bed.until(lambda: replicas[leader].replication.links.command_versions() == known)
-        with pytest.raises(NotUpgraded):
-            await replicas[leader].replication.driver.propose(newer, timeout_s=1.0)
-        assert await bed.submit("after", leader)
-        await bed.alike()
-
-    run(3, story)
-
-
-def test_rules_version_increases_only_when_every_member_is_upgraded(monkeypatch: pytest.MonkeyPatch) -> None:
-    old = {"n1": RULES - 1, "n2": RULES - 1, "n3": RULES - 1}
-    announced = PeerTransport.command_versions
-    monkeypatch.setattr(
-        PeerTransport, "command_versions", lambda links: {peer: old.get(peer, VERSION) for peer in announced(links)}
-    )
-
-    async def rules(bed: SimReplicas, job: str, among: tuple[str, ...] = NAMES) -> int:
-        await asyncio.sleep(5)
-        leader = await bed.leader(among)
-        assert await bed.submit(job, leader)
-        return bed.cluster.views([leader])[0].state.store.command_version
-
-    async def story(bed: SimReplicas) -> None:
-        assert await rules(bed, "old") == RULES - 1
-        del old["n1"], old["n2"]
-        bed.cluster.crash("n3")
-        assert await rules(bed, "old-is-down", ("n1", "n2")) == RULES - 1
-        old.clear()
-        bed.cluster.boot("n3")
-        assert await rules(bed, "upgraded") == RULES
-        leader = await bed.leader()
-        bed.cluster.crash(leader)
-        assert await rules(bed, "new-leader", tuple(name for name in NAMES if name != leader)) == RULES
-
-    run(3, story)
 
 
 def test_when_all_lose_power_at_once_no_acknowledged_write_is_lost() -> None:

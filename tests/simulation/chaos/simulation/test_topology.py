@@ -18,7 +18,6 @@ from chaos.simulation.scenarios import scenario_profile
 from chaos.simulation.world import ProcessHost, World
 from cluster.errors import PeerUnreachable
 from cluster.faults.effects import LinkEffect
-from scheduler.model.commands import VERSION
 from testbed.sim.settings import quiet
 from tests.support.scenarios import load_scenario
 from tests.support.sim.replicas import NAMES, SimReplicas
@@ -82,7 +81,6 @@ def test_snapshots_writes_and_reads_reach_a_replica_that_restarted_behind_a_cut(
         assert bed.replica(relay).api.metrics.registry.get_sample_value(
             "skerry_relayed_messages_total", {"outcome": "forwarded"}
         )
-        assert bed.replica(leader).replication.links.command_versions() == {relay: VERSION, far: VERSION}
 
     run(story)
 

@@ -108,7 +108,7 @@ def accepted_nodes(world: Cluster, job: JobRecord) -> Iterator[str]:
         copy = FSM()
         copy.restore(world.state.index, world.state.term, world.state.freeze().chunks())
         plan = commands.Plan((world.at(allocation, node),), "n1", "test", world.now_ms)
-        if copy.apply(copy.index + 1, 1, commands.encode(plan, commands.RULES)).placed:
+        if copy.apply(copy.index + 1, 1, commands.encode(plan)).placed:
             yield node
 
 

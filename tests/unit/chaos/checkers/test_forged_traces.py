@@ -1464,7 +1464,7 @@ EVIDENCE: dict[str, Callable[[Line], bool]] = {
     "commit-by-quorum": lambda line: line["k"] == "commit",
     "commit-contiguous": lambda line: line["k"] in ("commit", "apply"),
     "commit-durability": lambda line: line["k"] == "commit",
-    "rules-never-fall": lambda line: line["k"] == "commit",
+    "upgrade-agreement": lambda line: line["k"] == "upgrade",
     "state-machine-safety": lambda line: line["k"] == "apply",
     "equal-digests": lambda line: line["k"] == "digest" and line["n"] != "n1",
     "bounded-catch-up": lambda line: line.get("accepted") is False and line["k"] == "recv",

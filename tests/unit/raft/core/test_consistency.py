@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from raft.core.consistency import DIGESTS_KEPT, comparable
+from raft.core.consistency import DIGESTS_KEPT
 from raft.core.events import (
     Apply,
     ApplyDone,
@@ -160,16 +160,6 @@ def test_digest_of_replaced_store_is_ignored() -> None:
         table.beat("n1")
         table.settle(("n1", "n3"))
         assert table.now <= started + 9 * T
-
-
-def test_digests_of_different_algorithms_are_not_compared() -> None:
-    """During an upgrade, another version may split and encode the same state differently."""
-    table = led()
-    digested(table, n1="f0:aa", n2="f1:bb", n3="f0:aa")
-    table.settle()
-    assert not told(table, Diverged)
-    assert not told(table, Split)
-    assert not comparable("", "f0:aa")
 
 
 def test_digest_is_resent_only_to_silent_peers() -> None:

@@ -152,6 +152,8 @@ def test_every_refusal_has_its_error_and_a_hint(code: str) -> None:
 
 
 class Machine:
+    is_usable = True
+
     def __init__(self, clock: Clock, cost_ns: int) -> None:
         self.clock = clock
         self.cost_ns = cost_ns

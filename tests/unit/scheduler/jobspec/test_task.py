@@ -10,9 +10,7 @@ from agents.prestart.start_request import spec_of
 from agents.sandboxer import messages
 from scheduler.errors import JobFileError
 from scheduler.jobspec.resolve import resolve_object
-from scheduler.model import commands
 from scheduler.model.agent_protocol import Desired, Frame, decode_frame, encode_frame
-from scheduler.model.containers.task import Task
 from tests.support.scheduler.scheduler_world import SchedulerWorld
 
 PLAIN: dict[str, Any] = {"name": "web", "command": ["/bin/true"]}
@@ -35,11 +33,6 @@ def start_request(job: dict[str, Any]) -> dict[str, Any]:
     return spec_of(decode_frame(encode_frame(frame)).body.assignments[0])
 
 
-def test_versioned_task_fields_exist() -> None:
-    assert set(Task.__struct_encode_fields__) >= set(commands.TASK_FIELD_VERSIONS)
-    assert max(commands.TASK_FIELD_VERSIONS.values(), default=1) <= commands.VERSION
-
-
 def test_task_reaches_the_sandboxer_as_written() -> None:
     assert start_request(PLAIN | EVERY_FIELD)["task"] == EVERY_FIELD
 
@@ -49,15 +42,6 @@ def test_sandboxer_rejects_invalid_and_unknown_task_fields(fields: dict[str, Any
     request = start_request(PLAIN)
     with pytest.raises(messages.BadSpec, match=next(iter(fields))):
         messages.parse(request | {"task": request["task"] | fields})
-
-
-def test_only_jobs_that_use_a_field_need_its_version(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(commands.TASK_FIELD_VERSIONS, "workingDir", 2)
-
-    def version(job: dict[str, Any]) -> int:
-        return commands.version_of(commands.SubmitJob(resolve_object(job), "r", -1, 0))
-
-    assert version(PLAIN) < version(PLAIN | {"workingDir": "/srv"}) == 2
 
 
 @pytest.mark.parametrize("path", ["", "srv", "~/srv", "/" + "x" * 1024, 7])

@@ -26,7 +26,7 @@ from scheduler.model.networking.catalog import NetworkPolicySpec, ServicePort, S
 from scheduler.model.networking.routes import Backend, RouteSpec
 from scheduler.model.provisional import PROVISIONAL_BASE, Edit, JobMerge, ProvisionalAttempt
 from scheduler.model.types import Capacity, CronSchedule, Gpus, Taint, TaintEffect, UpdatePolicy
-from scheduler.replication.versions import VersionGate
+from scheduler.replication.admission import Admission
 from scheduler.state.apply.merge import runtime_digest
 from scheduler.state.apply.nodes.status_reports import STOP_RECORDS_MAX
 from scheduler.state.results import decode_result, encode_result
@@ -37,10 +37,6 @@ from tests.support.scheduler.state_queries import job_detail, node_summaries
 
 NUMBERS = (-(1 << 63), -1, 0, 1 << 31, 1 << 47, 1 << 53, 1 << 60, (1 << 63) - 1, (1 << 64) - 1)
 TEXTS = ("", "\0/.²", "a2", "default/web.²", "default/web.99999", "default/web." + "9" * 5000)
-
-
-def no_peers() -> dict:
-    return {}
 
 
 def variants(value: Any) -> Iterator[Any]:
@@ -158,6 +154,7 @@ def cluster() -> tuple[SchedulerWorld, list[commands.Command]]:
         commands.ChangeMember("default/shop", 0, True, commands.SubmitJob(job(), "member", -1, now)),
         commands.StartRuns((commands.Run("default/cron", 1, now),), now),
         commands.Reserve(now),
+        commands.UpgradeState(1, 1, 0, b"part", True),
         commands.DelayJob("default/web", 1, now + 1, "cleaner", now),
         commands.SetSite("north", {"europe": 5.0}, CarbonSeries((now,), (90.0,)), CarbonSeries((now,), (80.0,)), now),
         commands.RemoveSite("north", now),
@@ -178,8 +175,8 @@ def apply_and_use(data: bytes) -> None:
     state = world.state
     state.restore(WORLD.state.index, 1, SNAPSHOT)
     result = state.apply(state.index + 1, 1, data)
-    assert decode_result(encode_result(result)).code != "bad-command"
-    assert world.schedule().code != "bad-command"
+    assert decode_result(encode_result(result)).code == result.code
+    world.schedule()
     for record in state.store.jobs:
         assert next_ms(CronSchedule("* * * * *"), max(record.runs.due_ms, record.status.time_ms))
         msgspec.json.encode((result.changes, job_detail(state, record.id), explain(state, record.id, world.now_ms)))
@@ -197,7 +194,7 @@ def test_boundary_values_are_rejected_or_harmless(command: commands.Command) -> 
     admitted = {}
     for variant in variants(msgspec.msgpack.decode(commands.encode(command))[1]):
         try:
-            admitted[VersionGate("n1", no_peers).admit(msgspec.msgpack.encode((1, variant)))] = variant
+            admitted[Admission().admit(msgspec.msgpack.encode((1, variant)))] = variant
         except BadCommand:
             continue
     assert admitted

@@ -321,7 +321,8 @@ def test_placement_rules_survive_a_snapshot() -> None:
     world.submit(spec(replicas=4, labels={"app": "web"}, affinity=neighbours("podAntiAffinity", "web")))
     world.schedule()
     chunks = frozen(world.state)
-    store = restore_store(world.state.empty_store(), world.state.index, 1, chunks)
+    store = world.state.empty_store()
+    restore_store(store, world.state.index, 1, chunks)
     assert store.jobs.workloads.topologies("repels", "default", {"app": "web"})
     record = store.jobs.get("default/web")
     assert record is not None

@@ -40,7 +40,7 @@ class Leader(SchedulerWorld):
             self.detector.renewed(nodes, 2)
 
     def commit(self, takes_s: int = 0) -> None:
-        data = commands.encode(commands.AdvanceTime(), commands.RULES, 1000 * self.now_ms, self.detector.proposing())
+        data = commands.encode(commands.AdvanceTime(), stamp_us=1000 * self.now_ms, blind=self.detector.proposing())
         self.wait(takes_s)
         self.state.apply(self.state.index + 1, self.term, data)
         self.detector.applied(self.state.index)

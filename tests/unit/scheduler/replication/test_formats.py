@@ -1,4 +1,4 @@
-"""Wire formats and command semantics stay compatible across versions, so that rolling upgrades work."""
+"""Stored formats and the agents' protocols only grow, and the effect of a command changes only with `RULES`."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import pytest
 from msgspec import defstruct, msgpack, structs
 
 from agents.sandboxer import adoption
-from cluster.compatibility import STORAGE_FORMAT
+from cluster.compatibility import RULES
 from raft.errors import StoreTooOld
 from raft.storage import identity
 from raft.transport import framing
@@ -24,6 +24,8 @@ from tests.support import formats, recorded, released
 
 ADVICE = "see Change a format in CONTRIBUTING.md"
 OLDEST = released.versions()[0]
+PLACED_OTHERWISE = {("0.3.0", 1)}
+"""The (release, log) pairs whose plans a later rule decides differently. Their jobs must still be the same."""
 
 
 def test_formats_only_grow() -> None:
@@ -32,7 +34,7 @@ def test_formats_only_grow() -> None:
     assert before == now, f"{ADVICE}, then run python -m tests.support.formats"
 
 
-BEFORE = """# commands, version 6
+BEFORE = """# commands, rules 6
 Cordon 7 | node: str | why: str =
 
 # links
@@ -46,8 +48,8 @@ Ping 2 | number: int
         (BEFORE, ""),
         (BEFORE + "Pong 3 | number: int\n", ""),
         (BEFORE.replace("Ping 2 | number: int", "Ping 2 | number: int | link: int ="), ""),
-        (BEFORE.replace("version 6", "version 7").replace("=\n", "= | by: str =\n"), ""),
-        (BEFORE.replace("=\n", "= | by: str =\n"), "VERSION"),
+        (BEFORE.replace("rules 6", "rules 7").replace("=\n", "= | by: str =\n"), ""),
+        (BEFORE.replace("=\n", "= | by: str =\n"), "RULES"),
         (BEFORE.replace("Ping 2 | number: int", "Ping 2 | number: int | link: int"), "default"),
         (BEFORE.replace("number: int", "link: int = | number: int"), "order"),
         (BEFORE.replace("number: int", "number: str"), "stay"),
@@ -59,17 +61,18 @@ def test_incompatible_format_changes_are_reported(now: str, problem: str) -> Non
     assert bool(formats.broken(BEFORE, now)) == bool(problem)
 
 
-@pytest.mark.parametrize(("section", "is_allowed"), [("links", True), ("snapshots", False)])
-def test_new_baseline_may_break_everything_but_backups(section: str, is_allowed: bool) -> None:
-    before = BEFORE.replace("version 6", "version 6, baseline 1").replace("links", section)
-    now = before.replace("baseline 1", "baseline 2").replace("node: str", "slot: int").replace("number", "count")
-    assert (formats.broken(before, now) == []) == is_allowed
+@pytest.mark.parametrize("section", ["links", "calls", "snapshots", "logs", "agents", "sandboxers", "agent files"])
+def test_new_rules_may_break_only_the_messages_between_replicas(section: str) -> None:
+    before = BEFORE.replace("links", section)
+    now = before.replace("rules 6", "rules 7").replace("number", "count")
+    assert (formats.broken(before, now) == []) == (section in ("links", "calls"))
+    assert formats.broken(before, before.replace("rules 6", "rules 7").replace("node: str", "slot: int"))
 
 
 def test_recorded_commands_keep_their_effect() -> None:
     """Otherwise replicas of two versions would diverge at that command, and eventually halt writes."""
     kept = recorded.read()
-    assert (kept.format, kept.baseline) == (FORMAT, STORAGE_FORMAT), f"{ADVICE}, then run python -m tests.support.recorded"
+    assert (kept.format, kept.rules) == (FORMAT, RULES), f"{ADVICE}, then run python -m tests.support.recorded"
     for number, history in enumerate(kept.histories):
         now = tuple(recorded.digests(history.log))
         wrong = next((at for at, digest in enumerate(now) if digest != history.digests[at]), None)
@@ -85,10 +88,13 @@ def test_current_version_is_recorded() -> None:
     assert released.current_version() in released.versions(), "see Release in CONTRIBUTING.md"
 
 
+def test_agents_and_sandboxers_of_0_4_0_are_still_understood() -> None:
+    assert released.protocols().items() <= released.read("0.4.0").protocols.items(), ADVICE
+
+
 @pytest.mark.parametrize("version", released.versions())
 def test_messages_and_rows_of_a_release_still_decode(version: str) -> None:
     release = released.read(version)
-    assert release.protocols == released.protocols(), ADVICE
     assert released.unreadable_samples(release) == [], ADVICE
 
 
@@ -100,7 +106,8 @@ def test_data_directories_of_a_release_keep_their_meaning(version: str, tmp_path
 
 def check_replicas(directory: Path, version: str = OLDEST) -> None:
     for number, replica in enumerate(released.read(version).replicas):
-        released.check_replica(replica, directory / str(number))
+        is_same = (version, number) not in PLACED_OTHERWISE
+        released.check_replica(replica, directory / str(number), has_same_placements=is_same)
 
 
 def test_next_snapshot_format_reads_the_released_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -114,7 +121,7 @@ def test_next_snapshot_format_reads_the_released_one(tmp_path: Path, monkeypatch
     ("module", "name", "value", "error"),
     [
         (snapshot, "FORMAT_MIN", FORMAT + 1, SnapshotTooOld),
-        (identity, "FORMAT_VERSION", identity.FORMAT_VERSION + 1, StoreTooOld),
+        (identity, "STORAGE_FORMAT_MIN", identity.FORMAT_VERSION + 1, StoreTooOld),
         (plan_apply, "apply_plan", lambda store, index, command: Result(index=index), AssertionError),
     ],
 )
@@ -146,7 +153,8 @@ def test_change_that_breaks_a_released_message_is_noticed(
 ) -> None:
     changed = defstruct("Ping", fields, array_like=True, tag=framing.Ping.__struct_config__.tag)
     monkeypatch.setattr(formats, "ROOTS", {"links": (changed,)})
-    release = released.read(OLDEST)
+    monkeypatch.setattr(formats, "BETWEEN_REPLICAS", ())
+    release = released.read("0.4.0")
     pings = [sample for sample in release.samples if sample[:2] == ("links", "Ping")]
     assert released.unreadable_samples(structs.replace(release, samples=pings)) == ["links: Ping"] * (not is_readable)
 

@@ -175,7 +175,7 @@ def test_every_command_is_known_to_be_repeatable_or_an_overwrite() -> None:
         "by a random ID or key": "CreateApiToken RevokeApiToken CreateJoinToken RevokeJoinToken Enrol EndSessions",
         "apply selects what is due": "AdvanceTime Collect Evict Reserve",
         "its only writer waits for it": "RegisterNode ReportVolumes SetLeaseBound AddGateway",
-        "only the first has an effect": "RecordRevert",
+        "only the first has an effect": "RecordRevert UpgradeState",
         "a surplus one expires": "OpenSession",
     }
     classified = [name for names in repeatable.values() for name in names.split()]

@@ -9,14 +9,15 @@ from typing import Any
 import pytest
 import structlog
 
+from cluster.compatibility import RULES
 from cluster.constant_functions import always_zero
 from raft.core.events import Apply
 from raft.messages import COMMAND, CONFIGURATION, NOOP, Entry
 from raft.node.state_machine import Applier
-from scheduler.errors import CommandTooNew
+from scheduler.errors import CommandTooNew, EntryFailed
 from scheduler.fsm import FSM
 from scheduler.jobspec.resolve import resolve_object
-from scheduler.model.commands import VERSION, RegisterNode, SetNodeState, SubmitJob, encode
+from scheduler.model.commands import RegisterNode, SetNodeState, SubmitJob, encode
 from scheduler.model.types import Capacity
 from scheduler.replication.events import EventBroker
 from scheduler.replication.state_machine import BATCH_NS_MAX, RaftStateMachine
@@ -60,18 +61,13 @@ def test_each_entry_has_one_result_and_its_changes_are_traced_and_logged() -> No
     assert (made.state.index, made.event_broker.last_index, woken) == (4, 4, [4])
 
 
-@pytest.mark.parametrize("data", [b"", b"\xc1", b"\x92\x01\x92\x63\x00", b"x" * 1000])
-def test_undecodable_entry_is_rejected_and_the_next_is_applied(data: bytes) -> None:
-    digests = []
-    for _ in range(2):
-        made, _ = machine()
-        results = made.apply(entries(REGISTER, data, CORDON))
-        assert results[1] is not None
-        assert results[1].code == "bad-command"
-        assert results[2] is not None
-        assert results[2].ok
-        digests.append(made.state.digest())
-    assert digests[0] == digests[1]
+@pytest.mark.parametrize("data", [b"", b"\xc1", bytes([0x92, RULES, 0x92, 0x63, 0]), b"x" * 1000])
+def test_undecodable_entry_stops_the_machine_and_names_the_way_out(data: bytes) -> None:
+    made, _ = machine()
+    with pytest.raises(EntryFailed, match="log entry 2") as caught:
+        made.apply(entries(REGISTER, data, CORDON))
+    assert "--until-index 1" in caught.value.hint
+    assert made.state.index == 1
 
 
 def test_exception_in_apply_is_traced_and_raised() -> None:
@@ -90,7 +86,7 @@ def test_exception_in_apply_is_traced_and_raised() -> None:
     assert ("inv", False) in [(kind, fields.get("ok")) for kind, fields in seen.events]
 
 
-WITH_MORE_FIELDS = b"\x94" + bytes([VERSION + 1, CORDON[2] + 1]) + CORDON[3:] + b"\x07"
+WITH_MORE_FIELDS = b"\x94" + bytes([RULES + 1, CORDON[2] + 1]) + CORDON[3:] + b"\x07"
 """A cordon that says more than this program knows of: all that it can read is there."""
 
 
@@ -101,7 +97,7 @@ def test_a_command_of_a_newer_version_stops_the_machine(data: bytes) -> None:
         made.apply(entries(REGISTER, data))
 
 
-def test_restore_continues_and_notifies_subscribers_of_the_gap() -> None:
+def test_restore_continues_with_the_events_of_the_snapshot() -> None:
     made, _ = machine()
     made.apply(entries(None, REGISTER, SUBMIT))
     frozen = made.freeze()
@@ -112,10 +108,28 @@ def test_restore_continues_and_notifies_subscribers_of_the_gap() -> None:
     again.on_applied.append(woken.append)
     again.install(again.load(3, 1, chunks))
     assert (again.state.digest(), woken, seen.events) == (made.state.digest(), [3], [])
-    assert (again.event_broker.last_index, again.event_broker.dropped_index) == (3, 3)
+    assert (again.event_broker.last_index, again.event_broker.dropped_index) == (3, 0)
+    assert again.event_broker.after(0, 10) == made.event_broker.after(0, 10)
     assert again.state.changed_nodes(0) == ["a1"], "every session looks again at what its node shall run"
     assert again.apply([Entry(1, 4, COMMAND, CORDON)])[0] == made.apply([Entry(1, 4, COMMAND, CORDON)])[0]
     assert again.event_broker.after(3, 10)[:2] == (4, 1)
+
+
+def test_snapshot_without_events_leaves_a_gap() -> None:
+    made, _ = machine()
+    made.apply(entries(None, REGISTER, SUBMIT))
+    again, _ = machine()
+    again.install(again.load(3, 1, made.state.freeze().chunks()))
+    assert (again.event_broker.dropped_index, again.event_broker.after(0, 10)) == (3, (0, 0, b""))
+
+
+def test_causes_of_stops_outlast_a_snapshot_without_changing_its_digest() -> None:
+    made, _ = machine()
+    made.apply(entries(REGISTER))
+    before = made.freeze().digest()
+    made.state.store.attempts.causes[0] = "its node was drained"
+    loaded = made.load(1, 1, made.freeze().chunks())
+    assert (loaded.state.store.attempts.causes, loaded.state.digest()) == ({0: "its node was drained"}, before)
 
 
 def test_invalid_snapshot_is_rejected_without_changes() -> None:
@@ -129,7 +143,7 @@ def test_invalid_snapshot_is_rejected_without_changes() -> None:
 
 def test_forwarded_results_omit_their_changes() -> None:
     made, _ = machine()
-    for result in made.apply(entries(REGISTER, SUBMIT, CORDON, b"garbage")):
+    for result in made.apply(entries(REGISTER, SUBMIT, CORDON)):
         assert result is not None
         again = decode_result(encode_result(result))
         assert type(again) is type(result)

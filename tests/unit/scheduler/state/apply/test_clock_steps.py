@@ -34,7 +34,7 @@ class StampedWorld(SchedulerWorld):
         self.store = self.state.store
 
     def apply(self, command: commands.Command) -> Any:
-        return self.state.apply(self.state.index + 1, 1, commands.encode(command, commands.RULES, 1000 * self.now_ms))
+        return self.state.apply(self.state.index + 1, 1, commands.encode(command, stamp_us=1000 * self.now_ms))
 
     def set_clock(self, by_ms: int) -> None:
         self.now_ms += by_ms

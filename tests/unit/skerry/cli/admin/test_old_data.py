@@ -75,7 +75,7 @@ def test_backup_of_0_2_0_restores(name: str, tmp_path: Path) -> None:
     _, state = inspect(file)
     assert len(state.desired_for("a1")[0]) == 3
     stop = commands.StopJob("default", "ticker", "stop", 0)
-    assert state.apply(state.index + 1, state.term, commands.encode(stop, commands.RULES)).ok
+    assert state.apply(state.index + 1, state.term, commands.encode(stop)).ok
     assert state.job_state("default/ticker") == "stopping"
 
 

@@ -8,7 +8,8 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from scheduler.errors import CommandTooNew
+from cluster.compatibility import RULES
+from scheduler.errors import BadCommand, CommandTooNew
 from scheduler.model import commands
 from scheduler.model.features.learning import PolicyDecision
 from scheduler.model.features.rebalancing import Move
@@ -225,12 +226,12 @@ def test_a_stopped_job_submitted_again_waits_for_the_exits_of_its_old_attempts()
     assert waiting(world) == ["default/web.0", "default/web.1"]
 
 
-def test_invalid_command_is_rejected_identically_on_every_replica() -> None:
+def test_invalid_command_changes_nothing() -> None:
     world = SchedulerWorld("a1")
     before = world.state.job_version("default/web")
     for data in (b"", b"\xff" * 10, b"\x92\x01\x93\x63\x01\x02", b"\x92\x01\xc0"):
-        result = world.state.apply(world.state.index + 1, 1, data)
-        assert result.code == "bad-command"
+        with pytest.raises(BadCommand):
+            world.state.apply(world.state.index + 1, 1, data)
     assert world.state.job_version("default/web") == before
 
 
@@ -289,6 +290,7 @@ def test_command_for_a_deleted_object_stops_no_replica() -> None:
         commands.RemoveSite("gone", 1),
         commands.SetNodeFacts(("a9",), NodeFacts("gone"), False),
         commands.AdvanceTime(),
+        commands.UpgradeState(1, 1, 0, b"", True),
         commands.AdoptVolume("default", "gone", "a9", 1),
         commands.ReportVolumes("a9", "i1", (("default/gone", 7),), 1),
         commands.RemoveObject("secret", "default", "gone", False, 1),
@@ -311,6 +313,7 @@ def test_command_for_a_deleted_object_stops_no_replica() -> None:
         commands.SetPool,
         commands.SetSite,
         commands.SetOwners,
+        commands.UpgradeState,
     }
     assert {type(command) for command in late} | makes == set(get_args(commands.Command))
     world = SchedulerWorld("a1")
@@ -321,7 +324,7 @@ def test_command_for_a_deleted_object_stops_no_replica() -> None:
 
 def test_a_command_of_a_newer_version_stops_the_replica() -> None:
     world = SchedulerWorld("a1")
-    newer = msgspec.msgpack.encode((commands.VERSION + 1, [99, "x"]))
+    newer = msgspec.msgpack.encode((RULES + 1, [99, "x"]))
     with pytest.raises(CommandTooNew) as caught:
         world.state.apply(world.state.index + 1, 1, newer)
     assert caught.value.hint
@@ -353,4 +356,5 @@ def test_environment_order_does_not_affect_request_deduplication() -> None:
 )
 def test_out_of_range_numbers_make_a_bad_command(command: commands.Command) -> None:
     world = SchedulerWorld("a1")
-    assert world.apply(command).code == "bad-command"
+    with pytest.raises(BadCommand):
+        world.apply(command)
