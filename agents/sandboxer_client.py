@@ -25,6 +25,7 @@ from msgspec import Struct
 from agents.prestart.hooks import Launch
 from agents.prestart.start_request import spec_of
 from agents.sandboxer import messages, protocol
+from agents.sandboxer.events import PROTOCOL_MISMATCH
 from agents.sandboxer.messages import Health, SandboxerHello, Usage, WorkloadEvent, WorkloadRecord
 from agents.sandboxer.stop_reasons import STOPPED
 from cluster.errors import SkerryError
@@ -42,6 +43,7 @@ REQUEST_TIMEOUT_S = 30.0
 OPTIONS_NAME = "sandboxer.json"
 PYTHON_PATH = os.pathsep.join(str(Path(file).resolve().parents[1]) for file in (__file__, msgspec.__file__))
 """Where the sandboxer finds Skerry and msgspec."""
+PROTOCOL_OF_0_3_0 = 11
 EVENTS_MAX = 65_536
 """Maximum unread events. Beyond this, the connection is closed."""
 
@@ -333,15 +335,27 @@ class SandboxClient:
     ) -> Self:
         """Connect to the sandboxer of `directory`. With `start_if_absent`, launch one from `options` if needed.
 
+        With `start_if_absent`, a sandboxer of 0.3.0 is replaced. Without, the connection to one is only good for
+        `shutdown`.
+
         Raises:
             SandboxerUnavailable: No sandboxer is listening, and none could be started.
-            SandboxerRefused: The sandboxer uses another protocol version.
+            SandboxerRefused: The sandboxer uses an unknown protocol version.
         """
 
         async def open_channel() -> Channel:
             return SocketChannel(await open_socket(directory, options if start_if_absent else None))
 
-        return await cls.connect_with(open_channel, clocks=clocks, retry=start_if_absent)
+        client = await cls.connect_with(open_channel, clocks=clocks, retry=start_if_absent)
+        if start_if_absent and client.hello.protocol == PROTOCOL_OF_0_3_0:
+            # It would silently ignore parts of a job, such as a function's allowed hosts. Its successor waits for the
+            # directory's lock, and then adopts the workloads, as after a crash.
+            try:
+                await client._request(messages.Shutdown(stop_workloads=False))
+            finally:
+                await client.close()
+            client = await cls.connect_with(open_channel, clocks=clocks)
+        return client
 
     @classmethod
     async def connect_with(
@@ -351,14 +365,13 @@ class SandboxClient:
 
         Raises:
             SandboxerGone: The channel closed before the hello. Retries stop after `CONNECT_TIMEOUT_S`.
-            SandboxerRefused: The sandboxer uses another protocol version.
+            SandboxerRefused: The sandboxer uses an unknown protocol version.
         """
         deadline = asyncio.get_running_loop().time() + CONNECT_TIMEOUT_S
         while True:
             client = cls(await open_channel(), clocks)
             try:
-                response = await client._request(messages.Hello(protocol.PROTOCOL_VERSION))
-                client.hello = msgspec.convert(response, SandboxerHello)
+                client.hello = msgspec.convert(await client._greet(), SandboxerHello)
             except SandboxerGone:  # it was shutting down; a retry can launch a new one
                 await client.close()
                 if not retry or asyncio.get_running_loop().time() > deadline:
@@ -368,6 +381,15 @@ class SandboxClient:
                 raise
             else:
                 return client
+
+    async def _greet(self) -> dict[str, Any]:
+        try:
+            return await self._request(messages.Hello(protocol.PROTOCOL_VERSION))
+        except SandboxerRefused as refused:
+            if refused.reason == PROTOCOL_MISMATCH:
+                with contextlib.suppress(SandboxerRefused):
+                    return await self._request(messages.Hello(PROTOCOL_OF_0_3_0))
+            raise
 
     @property
     def incarnation(self) -> str:

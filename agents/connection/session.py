@@ -87,6 +87,10 @@ TRANSIENT_REJECTIONS = frozenset(
     {"no-quorum", "not-leader", "outcome-unknown", "not-formed", "overloaded", "state-diverged", PROVISIONAL_REFUSAL}
 )
 """Rejection codes that clear up with another replica or a new leader."""
+UPGRADE_HINT = (
+    "install one version of Skerry on all machines, restart the replicas first and then this agent; "
+    "see docs/guides/upgrading.md"
+)
 BACKOFF_INITIAL_S = 0.1
 BACKOFF_MAX_S = 3.0
 RETRY_AFTER_S_MAX = 100
@@ -955,12 +959,14 @@ class Dialer:
         fatal = code in FATAL_REJECTIONS
         self._tracer.emit("conn", peer=address, what="refused", why=code)
         log_at_level = log.warning if code in TRANSIENT_REJECTIONS else log.error
-        log_at_level("replica rejected this agent", address=address, code=code, why=error.message, hint=error.hint)
+        # A replica cannot know the procedure of a later release, and that of 0.3.0 advises going back.
+        hint = UPGRADE_HINT if code == "protocol-version" else error.hint
+        log_at_level("replica rejected this agent", address=address, code=code, why=error.message, hint=hint)
         backoff_s = self._rotation.failed(fatal=fatal, lease_left_s=self._lease_left_s())
         if self._rotation.should_give_up:
             raise NotAdmitted(
                 f"no replica accepts this agent; {address} returned {code}: {error.message}",
-                hint=error.hint,
+                hint=hint,
                 refusal=code,
             )
         return backoff_s

@@ -14,7 +14,7 @@ from agents.errors import DirectoryInUse, ForeignDirectory
 from agents.sandboxer.protocol import IDENTITY_NAME
 from cluster.compatibility import STORAGE_FORMAT
 from cluster.protocols import Rng
-from cluster.runtime.data_format import is_outdated
+from cluster.runtime.data_format import read_format, refusal_of
 from cluster.runtime.files import replace_file
 from cluster.runtime.rng import SystemRng
 from cluster.serialization.decoding import DECODE_ERRORS
@@ -57,12 +57,7 @@ class LockedDirectory:
     @classmethod
     def open(cls, directory: Path) -> Self:
         """Create or open `directory` and lock it. Raises DirectoryInUse, ForeignDirectory or OSError."""
-        if is_outdated(directory / IDENTITY_NAME):  # before the lock, which writes to the directory
-            raise ForeignDirectory(
-                f"{directory} was written by an older version of Skerry, and this version cannot use it",
-                hint="stop its workloads with that version's `skerry agent --cleanup`, or reboot; then move it aside "
-                "and start with an empty directory; to keep local volumes, see docs/guides/upgrading.md",
-            )
+        _check_format(read_format(directory / IDENTITY_NAME), directory)  # before the lock, which writes to it
         directory.mkdir(parents=True, exist_ok=True, mode=0o700)
         lock = os.open(directory / LOCK_NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
@@ -110,6 +105,7 @@ class Identity(Struct, frozen=True):
     """Contents of ``agent.json``."""
 
     format: int
+    """It covers everything in the directory: journals, volumes, images, logs and the network's files."""
     node: str
     cluster_name: str
     cluster_id: str
@@ -152,6 +148,11 @@ class DataDir:
             if not identity.installation:
                 token = (rng or SystemRng()).token(INSTALLATION_BYTES).hex()
                 identity = msgspec.structs.replace(identity, installation=token)
+                _write(files, identity)
+            if identity.format < FORMAT:
+                # Every format so far only added fields with defaults, so this atomic write is the whole migration.
+                # It keeps the older version from reading what this one goes on to write.
+                identity = msgspec.structs.replace(identity, format=FORMAT)
                 _write(files, identity)
         except BaseException:
             files.close()
@@ -222,12 +223,13 @@ def _write(files: DataDirFiles, identity: Identity) -> None:
     files.replace(msgspec.json.encode(identity) + b"\n")
 
 
+def _check_format(found: int | None, directory: Path) -> None:
+    if refusal := refusal_of(found, str(directory)):
+        raise ForeignDirectory(refusal.message, hint=refusal.hint)
+
+
 def _check(identity: Identity, directory: Path, node: str, cluster_name: str) -> None:
-    if identity.format > FORMAT:
-        raise ForeignDirectory(
-            f"{directory} was written by a newer version (format {identity.format}, supported: {FORMAT})",
-            hint="use that version or a newer one",
-        )
+    _check_format(identity.format, directory)
     for what, configured, stored in (("node", node, identity.node), ("cluster", cluster_name, identity.cluster_name)):
         if configured != stored:
             raise ForeignDirectory(

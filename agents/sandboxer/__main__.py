@@ -36,7 +36,7 @@ from agents.sandboxer.self_test import SelfTest
 from agents.sandboxer.server import RequestHandler, Server
 from agents.sandboxer.spec import OCI
 from agents.sandboxer.trace import ROLL_BYTES, TraceFiles, Tracer, meta_fields
-from cluster.runtime.data_format import is_outdated
+from cluster.runtime.data_format import read_format, refusal_of
 from cluster.telemetry.watchdog import Watchdog
 
 REMOVE_S_MAX: Final = 10.0
@@ -104,9 +104,9 @@ class Sandboxer:
 
     def __init__(self, options: argparse.Namespace) -> None:
         self._directory = os.path.abspath(options.dir)
-        # An older agent that still runs starts its sandboxer from the files that are installed now.
-        if is_outdated(os.path.join(self._directory, protocol.IDENTITY_NAME)):
-            raise CannotStart(f"{self._directory} belongs to an older version of Skerry; see docs/guides/upgrading.md")
+        # A running agent starts its sandboxer from whatever is installed now, which may be another version.
+        if refusal := refusal_of(read_format(os.path.join(self._directory, protocol.IDENTITY_NAME)), self._directory):
+            raise CannotStart(f"{refusal.message}; {refusal.hint}")
         os.makedirs(self._directory, exist_ok=True)
         self._lock = _lock(self._directory)
         journal_path = os.path.join(self._directory, protocol.JOURNAL_NAME)

@@ -23,7 +23,7 @@ from agents.sandboxer.fence import NO_LEASE, Lease
 from agents.sandboxer.linux.syscalls import LINUX, TICK_NS, ProcessStat
 from agents.sandboxer.messages import AttemptMeta, Health
 from agents.sandboxer.spec import Key, fence_scope, merge_old_fences
-from cluster.compatibility import STORAGE_FORMAT
+from cluster.compatibility import STORAGE_FORMAT, STORAGE_FORMAT_MIN
 from cluster.runtime.exits import Eviction
 
 if TYPE_CHECKING:
@@ -32,6 +32,8 @@ if TYPE_CHECKING:
 Record = Mapping[str, Any]
 
 IDENTITY_VERSION: Final = STORAGE_FORMAT
+READABLE_VERSIONS: Final = range(STORAGE_FORMAT_MIN, STORAGE_FORMAT + 1)
+"""Workloads outlive an upgrade, and a cgroup whose identity is not readable is killed."""
 NOT_STARTED: Final = "the sandboxer died before the workload started"
 EXIT_UNOBSERVED: Final = "it exited while no sandboxer was running"
 REBOOTED: Final = "the machine rebooted"
@@ -208,14 +210,14 @@ def _fences(journal: _JournalState) -> list[Record]:
 
 
 def _read_identity(backend: CgroupBackend, name: str, boot_id: str) -> dict[str, Any] | None:
-    """Return a cgroup's identity, or None unless it has this format, is from this boot, and matches its name."""
+    """Return a cgroup's identity, or None unless it has a known format, is from this boot, and matches its name."""
     try:
         identity = json.loads(backend.identity(name) or b"")
         meta = meta_from_record(identity)
     except (ValueError, KeyError, TypeError):
         return None
     matches = protocol.directory_name(meta.allocation, meta.epoch) == name and identity.get("boot") == boot_id
-    return identity if matches and identity.get("v") == IDENTITY_VERSION else None
+    return identity if matches and identity.get("v") in READABLE_VERSIONS else None
 
 
 def _from_cgroup(

@@ -17,7 +17,7 @@ from cluster.config.settings import CERTIFICATE_LIFETIME_S
 from cluster.identity.certificates import Authority, write_secret
 from cluster.identity.principal import Role
 from cluster.identity.tls import API_TOKEN, CA, SECRETS_KEY
-from cluster.runtime.data_format import is_outdated
+from cluster.runtime.data_format import read_format, refusal_of
 from skerry.errors import DevError
 from skerry.tokens import agent_chaos_token, chaos_token, supervisor_token
 
@@ -46,16 +46,15 @@ def provision_compose(root: Path, cluster: str, replicas: Sequence[str], agents:
     """Fill ``ca``, ``client``, ``proxy`` and one directory for each replica and agent.
 
     Raises:
-        DevError: An older version created the volumes. All other services wait for this one, so none touches them.
+        DevError: This version cannot open the volumes. All other services wait for this one, so none touches them.
     """
     ca = root / "ca"
     marker = ca / "format.json"
-    if (ca / CA).exists() and (not marker.exists() or is_outdated(marker)):
-        raise DevError(
-            "the Compose volumes hold a cluster of an older version of Skerry, and this version cannot use them",
-            hint="delete that cluster and its data with `docker-compose down -v`, then run `docker-compose up -d`",
-        )
-    if not marker.exists():
+    is_unmarked = (ca / CA).exists() and not marker.exists()  # as before 0.3.0
+    found = 0 if is_unmarked else read_format(marker)
+    if refusal := refusal_of(found, "the Compose volumes"):
+        raise DevError(refusal.message, hint=refusal.hint)
+    if found != STORAGE_FORMAT:
         write_secret(marker, json.dumps({"format": STORAGE_FORMAT}))
     provision(ca, root, cluster, dict.fromkeys(replicas, ()), agents)
     for name in (API_TOKEN, SECRETS_KEY):

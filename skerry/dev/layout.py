@@ -1,7 +1,7 @@
 """The layout of a development cluster: names, ports, proxied links and configuration files.
 
 ```
-DIR/plan.json              names and ports; kept between runs
+DIR/plan.json              names, ports and the directory's format; kept between runs
 DIR/dev.json               how to reach the cluster; exists only while it runs
 DIR/token, DIR/chaos-token credentials, readable only by the owner; without TLS, also DIR/link-token
 DIR/gateway-token          the gateway's own API token, created when it first starts
@@ -43,8 +43,8 @@ from chaos.trace.sentence import pluralise
 from cluster.compatibility import STORAGE_FORMAT
 from cluster.config.loader import load
 from cluster.identity.principal import node_token
-from cluster.runtime.data_format import is_outdated
-from cluster.runtime.files import write_private
+from cluster.runtime.data_format import read_format, refusal_of
+from cluster.runtime.files import replace_file, write_private
 from cluster.runtime.installation import SHARE
 from cluster.runtime.links import check_output
 from skerry.dev.credentials import provision
@@ -248,7 +248,7 @@ def load_or_make_layout(
     try:
         layout = msgspec.json.decode(file.read_bytes(), type=ClusterLayout)
     except msgspec.MsgspecError as error:
-        raise DevError(f"{file} is corrupt: {error}", hint="remove the directory to start over") from None
+        raise DevError(f"{file} is corrupt: {error}", hint="restore that file, or pass another --dir") from None
     if replicas not in (None, len(layout.replicas)) or agents not in (None, len(layout.agents)):
         size = f"{pluralise(len(layout.replicas), 'replica')} and {pluralise(len(layout.agents), 'agent')}"
         raise DevError(
@@ -259,25 +259,24 @@ def load_or_make_layout(
         layout,
         agent_cpu_millicores=cpu_millicores or layout.agent_cpu_millicores,
         agent_memory_bytes=memory_bytes or layout.agent_memory_bytes,
+        format=STORAGE_FORMAT,  # an older directory needs nothing else: each start writes its configuration anew
     )
 
 
 def check_directory(directory: Path) -> None:
-    """Raise a SkerryError if `directory` has links, or a cluster that was created elsewhere or by an old version."""
+    """Raise a SkerryError if `directory` has links, or a cluster that was created elsewhere or has another format."""
     check_output(directory)
-    if is_outdated(directory / "plan.json"):
-        raise DevError(
-            f"{directory} holds a cluster of an older version of Skerry, and this version cannot use it",
-            hint="pass another --dir, or delete the directory; if its workloads still run, first stop them with "
-            "that version's `skerry dev stop`",
-        )
+    found = read_format(directory / "plan.json")
+    if refusal := refusal_of(found, str(directory)):
+        raise DevError(refusal.message, hint=refusal.hint)
     if (directory / "plan.json").exists():
-        check_origin(directory)
+        check_origin(directory, found)
 
 
 def write_layout(directory: Path, layout: ClusterLayout) -> None:
     """Save the layout for the next start."""
-    write_private(directory / "plan.json", json.dumps(msgspec.to_builtins(layout), indent=1))
+    plan = json.dumps(msgspec.to_builtins(layout), indent=1)
+    replace_file(directory / "plan.json", plan.encode(), 0o600, is_durable=True)  # nothing opens without it
 
 
 def taken_ports(layout: ClusterLayout) -> list[int]:
