@@ -321,6 +321,15 @@ async def test_agent_exits_when_every_replica_rejects_its_token(tmp_path, replic
     assert replica.hellos == []
 
 
+async def test_agent_refused_for_its_protocol_says_how_to_finish_the_upgrade(tmp_path, replica, monkeypatch):
+    monkeypatch.setattr("agents.connection.session.BACKOFF_MAX_S", 0.05)
+    replica.refusal = SessionRefused("protocol-version", "this replica speaks 11", "run the replicas' version")
+    async with agent(settings_for(tmp_path, replica), MemorySandboxer()) as running:
+        with pytest.raises(NotAdmitted, match="protocol-version") as raised:
+            await asyncio.wait_for(running.task, 10)
+    assert "restart the replicas first" in raised.value.hint
+
+
 async def test_transient_rejection_is_retried(tmp_path, replica):
     replica.refusal = SessionRefused("no-quorum", "no leader yet", "wait")
     with capture_logs() as logs:

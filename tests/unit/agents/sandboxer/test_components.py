@@ -341,6 +341,15 @@ def close(recall: adoption.Recovery) -> None:
                 os.close(fd)
 
 
+def test_process_of_a_0_3_0_sandboxer_is_adopted(groups: NoCgroups, sleeper: subprocess.Popen[bytes]) -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(adoption, "IDENTITY_VERSION", 11)
+        put(groups, {"pid": sleeper.pid, "ticks": ticks(sleeper.pid), "t": 9})
+    recall = adoption.rebuild(groups, intent(), BOOT)
+    assert [survivor.pid for survivor in recall.state.attempts] == [sleeper.pid]
+    close(recall)
+
+
 def test_process_matching_its_record_is_adopted(groups: NoCgroups, sleeper: subprocess.Popen[bytes]) -> None:
     put(groups, {"pid": sleeper.pid, "ticks": ticks(sleeper.pid), "t": 9})
     recall = adoption.rebuild(groups, intent(), BOOT)

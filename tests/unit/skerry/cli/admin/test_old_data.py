@@ -107,12 +107,12 @@ def test_restore_does_not_overwrite_an_old_directory(replica: Path, capsys) -> N
 
 def test_agent_refuses_an_old_directory(agent: Path, capsys) -> None:
     arguments = ["agent", "--id=a1", "--join=127.0.0.1:1", "--set=cluster.name=release", *SERVING]
-    assert "start with an empty directory" in refusal_by_daemon(agent, "skerry", *arguments)
-    assert "that version's `skerry agent --cleanup`" in refusal(agent, ["agent", "--cleanup"], capsys)
+    assert "skerry backup" in refusal_by_daemon(agent, "skerry", *arguments)
+    assert "skerry backup" in refusal(agent, ["agent", "--cleanup"], capsys)
 
 
 def test_sandboxer_refuses_an_old_directory(agent: Path) -> None:
-    assert "older version" in refusal_by_daemon(agent, "agents.sandboxer", "--node=a1", "--cluster=release")
+    assert "older than 0.3.0" in refusal_by_daemon(agent, "agents.sandboxer", "--node=a1", "--cluster=release")
 
 
 @pytest.mark.parametrize("arguments", [["dev"], ["dev", "--detach"], ["dev", "stop"]], ids=" ".join)
@@ -121,7 +121,7 @@ def test_old_development_cluster_is_refused(arguments: list[str], tmp_path: Path
     plan = json.loads((tmp_path / "plan.json").read_text())
     del plan["format"]
     (tmp_path / "plan.json").write_text(json.dumps(plan))
-    assert "pass another --dir" in refusal(tmp_path, arguments, capsys)
+    assert "skerry backup" in refusal(tmp_path, arguments, capsys)
 
 
 def test_only_old_compose_volumes_are_refused(tmp_path: Path) -> None:
@@ -131,7 +131,7 @@ def test_only_old_compose_volumes_are_refused(tmp_path: Path) -> None:
     old = tmp_path / "old"
     provision(old / "ca", old, "compose", {"n1": ()}, ["a1"])
     before = contents(old)
-    with pytest.raises(DevError, match="down -v"):
+    with pytest.raises(DevError, match="older than"):
         provision_compose(old, "compose", ["n1"], ["a1"])
     assert contents(old) == before
 
