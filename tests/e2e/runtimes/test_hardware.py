@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from agents.sandboxer.cgroups import detect
+from testbed.cgroups import IS_V2, controller_root
 from testbed.clusters.dev_cluster import EXAMPLES, CliCluster
 from testbed.polling import until
 
@@ -51,13 +51,18 @@ def test_a_pinned_job_takes_its_cpu_from_a_throttled_one_and_returns_it(cluster:
     assert min(EVERY) not in own, "it is reserved"
     assert (os.sched_getaffinity(pinned["pid"]), os.sched_getaffinity(busy["pid"])) == (own, EVERY - own)
     assert (pinned["kernel"]["cpu_millicores"], pinned["kernel"]["equals_spec"]) == (None, True)
-    blkio = Path(detect.read_mounts().v1["blkio"], pinned["kernel"]["cgroup"].lstrip("/"))
-    assert set((blkio / "blkio.throttle.write_bps_device").read_text().split()[1::2]) == {str(50 << 20)}
+    cgroup = pinned["kernel"]["cgroup"].lstrip("/")
+    blkio, cpuset = controller_root("blkio") / cgroup, controller_root("cpuset") / cgroup
+    if IS_V2:
+        write_rates = re.findall(r"wbps=(\w+)", (blkio / "io.max").read_text())
+    else:
+        write_rates = (blkio / "blkio.throttle.write_bps_device").read_text().split()[1::2]
+    assert set(write_rates) == {str(50 << 20)}
     (numa,) = pinned["mems"]
     assert Path(f"/sys/devices/system/node/node{numa}/cpu{min(own)}").exists()
-    cpuset = Path(detect.read_mounts().v1["cpuset"], pinned["kernel"]["cgroup"].lstrip("/"))
-    # With one NUMA node, only the second file shows that the binding has reached the cgroup.
-    assert [(cpuset / f"cpuset.{file}").read_text() for file in ("mems", "memory_migrate")] == [f"{numa}\n", "1\n"]
+    assert (cpuset / "cpuset.mems").read_text() == f"{numa}\n"
+    # In v1 the file is never empty, so with one NUMA node it does not show that the binding has reached the cgroup.
+    assert IS_V2 or (cpuset / "cpuset.memory_migrate").read_text() == "1\n"
     shown = cluster.run("node", "show", "a1").stdout
     assert "static, single-numa-node" in shown
     assert re.search(rf"NUMA node {numa}: \d+.i of memory can still be bound", shown)

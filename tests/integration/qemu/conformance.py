@@ -32,8 +32,10 @@ DIRECTORY = Path("/tmp")
 PYTHON = ("/usr/bin/python3.11", "-S", "-E", "-c")
 HOG = "x=[]\nwhile 1: x.append(bytearray(1<<20))"
 BOMB = "import os\nwhile 1:\n try: os.fork()\n except OSError: pass"
+IS_TEST_MACHINE = "SKERRY_TEST_MACHINE" in os.environ
+"""Whether this is the virtual machine of `machine.py`, with its two NUMA nodes. A host may have cgroup v2 too."""
 DISK = Path("/dev/nvme0n1")
-"""Only used in the virtual machine, where no file system is on a disk."""
+"""The tests overwrite it, so only the virtual machine may use it. No file system is on a disk there."""
 DIRECT_IO = """
 import mmap, os, sys, time
 fd, block = os.open(sys.argv[1], os.O_RDWR | os.O_CREAT | os.O_DIRECT), mmap.mmap(-1, 64 << 10)
@@ -174,7 +176,7 @@ class Conformance(unittest.TestCase):
         with contextlib.suppress(OSError):
             os.sched_setaffinity(early["pid"], every)
         assert affinity(early) == every - own, "a workload cannot widen its affinity"
-        if KIND == "v2":
+        if IS_TEST_MACHINE:
             wait(lambda: self.output("e/pinned.0"), "it has allocated memory")
             heap = [line for line in Path(f"/proc/{pinned['pid']}/numa_maps").read_text().split("\n") if "heap" in line]
             assert heap
@@ -211,8 +213,8 @@ class Conformance(unittest.TestCase):
         assert "the memory of NUMA node 63 is offline" in absent["exit"]["detail"]
 
     def test_io_limits_slow_down_reads_and_writes(self) -> None:
-        target, devices = (str(DISK), [str(DISK)]) if KIND == "v2" else ("file", [])
-        if KIND == "v2":
+        target, devices = (str(DISK), [str(DISK)]) if IS_TEST_MACHINE else ("file", [])
+        if IS_TEST_MACHINE:
             DISK.chmod(0o666)
         self.client.start("f/slow.0", *PYTHON, DIRECT_IO, target, devices=devices, io=[0, 1 << 20, 16, 0])
         assert self.client.exit_of("f/slow.0")["code"] == 0, self.output("f/slow.0", "stderr")

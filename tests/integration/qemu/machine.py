@@ -77,7 +77,7 @@ mount -t proc proc /proc; mount -t sysfs sys /sys; mount -t devtmpfs dev /dev; m
 mount -t cgroup2 none /sys/fs/cgroup
 echo "BOOTED $(cat /proc/uptime)"
 cd /skerry
-export PYTHONPATH=/skerry
+export PYTHONPATH=/skerry SKERRY_TEST_MACHINE=1
 /usr/bin/python3.11 -S -s -u tests/container_case.py
 /usr/bin/python3.11 -S -s -u tests/conformance.py v2 /tmp --slow 3
 echo "ENDED $?"

@@ -8,13 +8,14 @@ import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
+from testbed.cgroups import IS_V2, MEMORY_LIMIT
 from testbed.sandboxer.rig import CLUSTER, cgroup_mounts
 
 
 class Decoys:
     """Unrelated cgroups that contain a process. A sandboxer must not touch them."""
 
-    LIMITS = (("memory.limit_in_bytes", "134217728"), ("pids.max", "77"), ("cpu.cfs_quota_us", "50000"))
+    LIMITS = ((MEMORY_LIMIT, "134217728"), ("pids.max", "77"), ("cpu.max" if IS_V2 else "cpu.cfs_quota_us", "50000"))
 
     def __init__(self) -> None:
         self.process = subprocess.Popen(["sleep", "1000"])

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from agents.sandboxer_client import PYTHON_PATH
+from testbed.cgroups import HOST_KINDS
 from tests.support.budget import sample
 from tests.support.sandboxer.decoys import Decoys
 
@@ -18,7 +19,7 @@ ROOT = next(path for path in Path(__file__).resolve().parents if (path / "pyproj
 
 
 @pytest.mark.root
-@pytest.mark.parametrize("kind", sample(["hybrid", "v1"], in_ci=["hybrid"]))
+@pytest.mark.parametrize("kind", sample(HOST_KINDS, in_ci=HOST_KINDS[:1]))
 def test_the_conformance_suite_passes_on_this_machine(kind: str, tmp_path: Path, other_cgroups: Decoys) -> None:
     command = [sys.executable, "-S", "-s", str(ROOT / "tests/integration/qemu/conformance.py"), kind, str(tmp_path)]
     environment = {"PATH": os.environ["PATH"], "PYTHONPATH": PYTHON_PATH}

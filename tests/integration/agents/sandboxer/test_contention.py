@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from agents.sandboxer.cgroups import detect
 from scheduler.model.types import Capacity
+from testbed.cgroups import MEMORY_LIMIT, controller_root
 from testbed.polling import eventually
 from testbed.sandboxer.rig import CLUSTER, Rig, assignment
 
@@ -46,8 +47,8 @@ async def test_workload_above_its_memory_request_is_oom_killed_first(rig: Rig) -
         assignment("default/within.0", "python3", "-c", hold, memory=0, booked=Capacity(1, MACHINE_BYTES * 9 // 10, 9))
     )
     await eventually(lambda: Path(within.output, "stdout").read_text(), "it has its memory")
-    tree = Path(detect.read_mounts().v1["memory"], detect.tree_name(None, CLUSTER, rig.node))
-    limit = tree / "memory.limit_in_bytes"
+    tree = Path(controller_root("memory"), detect.tree_name(None, CLUSTER, rig.node))
+    limit = tree / MEMORY_LIMIT
     assert MACHINE_BYTES * 9 // 10 < int(limit.read_text()) < MACHINE_BYTES, "something is left to the system"
     limit.write_text(str(160 * MIB))
     grow = "x = []\nwhile 1: x.append(bytearray(1 << 20))"
@@ -68,8 +69,8 @@ async def test_oom_killer_picks_by_usage_over_limit_and_priority(rig: Rig, prior
         wanted = assignment(f"default/{name}.0", "python3", "-c", hold, str(used), memory=limit * MIB)
         record = await rig.client.start(replace(wanted, priority=priority if name == "small" else 0))
         await eventually(Path(record.output, "stdout").read_text, "it has its memory")
-    tree = Path(detect.read_mounts().v1["memory"], detect.tree_name(None, CLUSTER, rig.node))
-    (tree / "memory.limit_in_bytes").write_text(str(160 * MIB))
+    tree = Path(controller_root("memory"), detect.tree_name(None, CLUSTER, rig.node))
+    (tree / MEMORY_LIMIT).write_text(str(160 * MIB))
     await rig.client.usage()
     # Without a limit or a request it is not ranked. The kernel scores it by its size alone, which stays below theirs.
     await rig.client.start(assignment("default/more.0", "python3", "-c", hold, "55", memory=0))

@@ -24,6 +24,7 @@ from agents.sandboxer.linux import syscalls
 from agents.sandboxer_client import PYTHON_PATH, SandboxerGone, SandboxerRefused
 from cluster.runtime import linux_fds
 from cluster.runtime.exits import Eviction, EvictionLimit
+from testbed.cgroups import HOST_KINDS
 from testbed.polling import eventually
 from testbed.sandboxer.rig import CLUSTER, Rig, alive, assignment, children, trees
 from tests.support.sandboxer.marks import both_drivers
@@ -89,7 +90,7 @@ async def test_workloads_survive_an_agent_crash(rig: Rig, shared: Path) -> None:
     assert (ended.code, ended.status_known) == (7, True)
 
 
-@pytest.mark.parametrize("kind", ["hybrid", "v1"])
+@pytest.mark.parametrize("kind", HOST_KINDS)
 @both_drivers
 async def test_sandboxer_kill_spares_keep_workloads_kills_stop_workloads_and_preserves_exit_status(
     make_rig: Callable[..., Rig], shared: Path, kind: str

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from testbed.cgroups import MEMORY_LIMIT, controller_root
 from testbed.polling import eventually
 from testbed.sandboxer.rig import Rig, assignment
 from tests.support.sandboxer.output import output_of
@@ -79,7 +80,7 @@ async def test_dangerous_syscalls_are_denied(rig: Rig) -> None:
 
 
 async def test_the_kernels_settings_and_a_workloads_own_limits_are_read_only(rig: Rig) -> None:
-    limit = "/sys/fs/cgroup/memory/memory.limit_in_bytes"
+    limit = controller_root("memory") / MEMORY_LIMIT
     tries = ["/proc/sys/kernel/core_pattern", "/proc/sysrq-trigger", limit, "/sys/kernel/uevent_helper"]
     script = "; ".join(f"if ( : >> {path} ); then echo WRITES {path}; fi" for path in tries)
     said = await output_of(rig, "p/settings.0", "/bin/sh", "-c", f"{script}; true")

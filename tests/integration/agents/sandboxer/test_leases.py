@@ -11,6 +11,7 @@ from collections.abc import Callable
 import pytest
 
 from agents.sandboxer_client import SandboxerRefused
+from testbed.cgroups import HOST_KINDS
 from testbed.polling import eventually
 from testbed.sandboxer.rig import Rig, alive, assignment
 from tests.support.sandboxer.marks import both_drivers
@@ -75,7 +76,7 @@ async def test_sandboxer_paused_past_the_deadline_fences_before_applying_a_renew
     assert not alive(strict.pid)
 
 
-@pytest.mark.parametrize("kind", ["hybrid", "none"])
+@pytest.mark.parametrize("kind", [HOST_KINDS[0], "none"])
 async def test_restarted_sandboxer_recovers_the_lease(make_rig: Callable[..., Rig], kind: str) -> None:
     rig = make_rig(kind)
     await rig.connect()

@@ -17,6 +17,7 @@ from agents.sandboxer.cgroups import base, detect
 from agents.sandboxer.messages import WorkloadRecord
 from agents.sandboxer_client import SandboxClient, SandboxerRefused, SandboxerUnavailable
 from cluster.runtime import linux_fds
+from testbed.cgroups import HOST_KINDS, IS_V2, controller_root
 from testbed.polling import eventually
 from testbed.sandboxer.rig import CLUSTER, Rig, alive, assignment, children, trees
 from tests.support.sandboxer.decoys import Decoys
@@ -24,13 +25,11 @@ from tests.support.sandboxer.marks import both_drivers
 
 pytestmark = pytest.mark.root
 
-V1_KINDS = ("hybrid", "v1")
-
 
 def limit_file(record: WorkloadRecord, node: str, controller: str, file: str) -> str:
     tree = detect.tree_name(None, CLUSTER, node)
     name = protocol.directory_name(record.allocation, record.epoch)
-    return Path(detect.read_mounts().v1[controller], tree, name, file).read_text().strip()
+    return Path(controller_root(controller), tree, name, file).read_text().strip()
 
 
 def output(record: WorkloadRecord, stream: str = "stdout") -> str:
@@ -38,7 +37,8 @@ def output(record: WorkloadRecord, stream: str = "stdout") -> str:
 
 
 async def test_the_isolation_level_is_full_here(rig: Rig) -> None:
-    assert rig.client.hello.isolation == "cgroup-hybrid + pid,mount,uts,ipc,user namespaces + seccomp + network bridge"
+    expected = f"cgroup-{HOST_KINDS[0]} + pid,mount,uts,ipc,user namespaces + seccomp + network bridge"
+    assert rig.client.hello.isolation == expected
     assert rig.client.hello.isolation_why == ""
 
 
@@ -61,16 +61,21 @@ async def test_missing_or_forbidden_working_dir_fails_the_start(rig: Rig, shared
             assert f"workingDir {path!r}: {reason}" in record.exit.detail
 
 
-@pytest.mark.parametrize("kind", V1_KINDS)
+@pytest.mark.parametrize("kind", HOST_KINDS)
 @both_drivers
 async def test_limit_files_equal_the_spec(make_rig: Callable[..., Rig], kind: str) -> None:
     rig = make_rig(kind)
     client = await rig.connect()
     record = await client.start(assignment("default/web.0", "sleep", "60", cpu=250, memory=48 << 20, pids=7))
-    assert limit_file(record, rig.node, "memory", "memory.limit_in_bytes") == str(48 << 20)
-    assert limit_file(record, rig.node, "memory", "memory.memsw.limit_in_bytes") == str(48 << 20)
-    assert limit_file(record, rig.node, "cpu", "cpu.cfs_quota_us") == "25000"
-    assert limit_file(record, rig.node, "cpu", "cpu.cfs_period_us") == "100000"
+    if IS_V2:
+        assert limit_file(record, rig.node, "memory", "memory.max") == str(48 << 20)
+        assert limit_file(record, rig.node, "memory", "memory.swap.max") == "0"
+        assert limit_file(record, rig.node, "cpu", "cpu.max") == "25000 100000"
+    else:
+        assert limit_file(record, rig.node, "memory", "memory.limit_in_bytes") == str(48 << 20)
+        assert limit_file(record, rig.node, "memory", "memory.memsw.limit_in_bytes") == str(48 << 20)
+        assert limit_file(record, rig.node, "cpu", "cpu.cfs_quota_us") == "25000"
+        assert limit_file(record, rig.node, "cpu", "cpu.cfs_period_us") == "100000"
     assert limit_file(record, rig.node, "pids", "pids.max") == "7"
     for controller in ("memory", "cpu", "cpuacct", "pids", "freezer"):
         assert limit_file(record, rig.node, controller, "cgroup.procs") == str(record.pid)
@@ -148,7 +153,7 @@ async def test_directories_a_thousand_deep_are_removed_without_harm(rig: Rig) ->
     assert await rig.record("default/deep.0") is None, "who removed it still answers"
 
 
-@pytest.mark.parametrize("kind", V1_KINDS)
+@pytest.mark.parametrize("kind", HOST_KINDS)
 @both_drivers
 async def test_a_workload_over_its_memory_is_killed_alone_and_reported_oom(
     make_rig: Callable[..., Rig], kind: str
@@ -256,7 +261,7 @@ async def test_leftover_processes_are_killed_when_the_main_process_exits(rig: Ri
     assert not any(alive(pid) for pid in left)
 
 
-@pytest.mark.parametrize("kind", V1_KINDS)
+@pytest.mark.parametrize("kind", HOST_KINDS)
 async def test_a_fork_bomb_is_held_by_its_pids_limit_and_killed(make_rig: Callable[..., Rig], kind: str) -> None:
     rig = make_rig(kind)
     client = await rig.connect()
