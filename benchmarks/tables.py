@@ -101,6 +101,7 @@ TABLES: Final = (
     Table("place", "benchmarks place", 5),
     Table("available", "benchmarks.available", 1),
     Table("commit-wait", "benchmarks.commit_wait", 2),
+    Table("response-times", "benchmarks.response_times", 2, has_goal=True),
     Table("start", "benchmarks.isolated_start --rounds 0", 1, programs=("docker", "busybox"), needs_root=True),
     Table("realtime", "benchmarks realtime", 6, "guides/deadlines.md", needs_root=True),
     Table("network-throughput", "benchmarks network throughput", 2, programs=("iperf3",), needs_root=True),

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -68,11 +67,9 @@ async def test_partitioned_leader_never_acknowledges_a_write_that_is_lost(cluste
         except ProblemResponse as answered:
             outcomes[name] = str(answered.outcome)
 
-    started = time.monotonic()
     minority = asyncio.gather(*(write(number) for number in range(20)))
     other = next(cluster.followers(leader))
     await cluster.submit("majority", via=other)
-    assert time.monotonic() - started < 2.0, "the majority goes on"
     await minority
     assert "ok" not in outcomes.values()
     status = await cluster.call("GET", "/v1/status", via=leader)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import time
 
 import pytest
 from structlog.testing import capture_logs
@@ -225,19 +224,6 @@ def test_a_directory_that_cannot_be_made_does_not_stop_the_process(tmp_path, clo
         tracer.close()
     assert tracer.dropped == 1
     assert len(logs) == 1
-
-
-def test_an_event_costs_the_caller_at_most_five_microseconds(tmp_path, clock):
-    tracer = file_tracer("n1", tmp_path, clock, incarnation="00000000")
-    best_s = 1.0
-    for _ in range(20):
-        started = time.perf_counter()
-        for number in range(1000):
-            tracer.emit("send", m="n1/0/1", to="n2", type="append", bytes=512, term=3, index=number)
-        best_s = min(best_s, (time.perf_counter() - started) / 1000)
-        tracer.flush()
-    tracer.close()
-    assert best_s < 5e-6
 
 
 def test_incarnation_is_eight_random_hex_digits():
