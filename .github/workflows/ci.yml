@@ -29,7 +29,11 @@ jobs:
       - name: Install the tools that .ci/run expects
         run: |
           apt-get update -qq
-          apt-get install -y -qq ca-certificates curl docker.io git make python3-venv
+          apt-get install -y -qq ca-certificates curl docker.io gcc git libc6-dev make python3-venv
+      - name: Install Rust, because Debian's is too old
+        run: |
+          curl --proto '=https' -sSf https://sh.rustup.rs | sh -s -- -y --profile minimal --default-toolchain 1.100
+          echo "$HOME/.cargo/bin" >> "$GITHUB_PATH"
       - uses: actions/checkout@08c6903cd8c0fde910a37f88322edcfb5dd907a8 # v5.0.0
         with:
           persist-credentials: false

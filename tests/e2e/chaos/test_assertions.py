@@ -40,6 +40,16 @@ if sys.argv[1] != "unreached":
 open("/data/ready", "w").close()
 time.sleep(600)
 """
+CARGO_MANIFEST = """
+[package]
+name = "bank"
+edition = "2024"
+rust-version = "1.100"
+
+[dependencies]
+antithesis_sdk = "=0.4.0"
+serde_json = "1"
+"""
 RUST = """
 use antithesis_sdk::prelude::*;
 use serde_json::json;
@@ -166,9 +176,9 @@ def test_native_library_is_hidden_from_the_sdks_but_not_from_the_loader(tmp_path
 @pytest.mark.timeout(600)
 def test_rust_sdk(tmp_path):
     crate = tmp_path / "bank"
-    subprocess.run(["cargo", "new", "--vcs=none", crate], check=True)
+    (crate / "src").mkdir(parents=True)
+    (crate / "Cargo.toml").write_text(CARGO_MANIFEST)
     (crate / "src" / "main.rs").write_text(RUST)
-    subprocess.run(["cargo", "add", "antithesis_sdk@=0.4.0", "serde_json@1"], cwd=crate, check=True)
     subprocess.run(["cargo", "build", "--target-dir=target", "--config=profile.dev.debug=0"], cwd=crate, check=True)
     program = str(crate / "target" / "debug" / "bank")
     with cluster_with_program(tmp_path, program) as cluster:
