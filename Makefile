@@ -52,7 +52,7 @@ $(STAMP): $(INSTALLED)
 demo: $(INSTALLED)
 	@PATH="$(CURDIR)/$(BIN):$$PATH" examples/demo.sh $(DEMO_FLAGS)
 
-# Lints the files that differ from the commit BASE, and runs the fast tests that are closest to them.
+# Lints the files that differ from the commit BASE, and runs the gate's tests of their areas.
 quick: $(STAMP)
 	@$(BIN)/python tools/quick.py $(BASE)
 

@@ -1,4 +1,4 @@
-"""``make quick``: lint the files that differ from a commit, and run the fast tests that are closest to them.
+"""``make quick``: lint the files that differ from a commit, and run the gate's tests that are closest to them.
 
 This is for use while you work. It does not follow a change into other packages; ``.ci/run`` does.
 """
@@ -14,9 +14,64 @@ from pathlib import Path
 TESTS = Path("tests")
 UNIT = TESTS / "unit"
 SIMULATION = TESTS / "simulation"
-SYSTEM = (TESTS / "integration", TESTS / "e2e")
+INTEGRATION = TESTS / "integration"
+SYSTEM = (INTEGRATION, TESTS / "e2e")
 NO_TESTS_COLLECTED = 5
 """The exit code of pytest if all selected tests are slow."""
+AREAS = {
+    "agents": "integration/agents/test_with_replicas",
+    "agents/capture": "integration/agents/test_capture",
+    "agents/connection": "integration/agents/test_session integration/scheduler/test_leases",
+    "agents/faults": "e2e/chaos/test_chaos_endpoint e2e/chaos/test_volume_faults e2e/chaos/test_bad_syncs",
+    "agents/health": "e2e/test_health",
+    "agents/images": "integration/agents/test_*images e2e/runtimes/test_images",
+    "agents/migration": "e2e/runtimes/test_migration",
+    "agents/network": "integration/agents/test_node_network e2e/networking/test_networking",
+    "agents/node": "integration/agents/test_node_checks e2e/runtimes/test_hardware",
+    "agents/prestart": "e2e/test_containers e2e/security/test_secrets",
+    "agents/storage": "e2e/test_storage",
+    "agents/supervision": "integration/agents/test_workloads e2e/test_containers e2e/test_restarts",
+    "agents/wasm": "integration/agents/test_functions e2e/runtimes/test_function*",
+    "chaos": "e2e/chaos/test_experiments",
+    "chaos/backends": "e2e/chaos/test_*_inject e2e/chaos/test_toxiproxy_client",
+    "chaos/report": "e2e/chaos/test_playback e2e/chaos/test_trace_view",
+    "chaos/search": "e2e/chaos/test_campaigns",
+    "chaos/simulation": "",  # it starts no process
+    "chaos/system": "e2e/chaos/test_own_software e2e/chaos/test_assertions e2e/chaos/test_exec",
+    "cluster": "integration/scheduler/test_cluster",
+    "cluster/identity": "e2e/security/test_tls e2e/operations/test_certificate_expiry",
+    "cluster/telemetry": "integration/scheduler/test_trace_api e2e/operations/test_monitoring",
+    "deploy": "e2e/operations/test_deployment e2e/operations/test_monitoring",
+    "docker": "e2e/test_compose",
+    "docker-compose.yml": "e2e/test_compose",
+    "examples": "e2e/test_examples",
+    "pytest-skerry": "integration/test_pytest_relay e2e/chaos/test_pytest_plugin",
+    "raft": "integration/raft/node/test_driver integration/scheduler/test_cluster",
+    "raft/storage": "integration/scheduler/test_damaged_log integration/scheduler/test_full_disk",
+    "scheduler": "integration/scheduler/test_cluster",
+    "scheduler/api": "integration/scheduler/test_authorization integration/scheduler/test_bad_input",
+    "scheduler/features/autoscaling": "e2e/networking/test_services e2e/autoscaling/test_predictive",
+    "scheduler/features/learning": "e2e/test_learning",
+    "scheduler/features/rebalancing": "e2e/test_rebalancing",
+    "scheduler/jobspec": "integration/scheduler/test_compose_normalise e2e/test_examples",
+    "scheduler/leases": "integration/scheduler/test_leases e2e/test_isolated_agents",
+    "scheduler/planner": "integration/scheduler/test_scheduling_failover integration/scheduler/test_shards",
+    "scheduler/provisional": "e2e/test_available",
+    "scheduler/replication": "integration/scheduler/test_snapshots integration/scheduler/test_restore",
+    "scheduler/sessions": "integration/scheduler/test_*session*",
+    "scheduler/state": "integration/scheduler/test_snapshots e2e/test_everyday",
+    "skerry": "e2e/test_cli",
+    "skerry/client": "integration/scheduler/test_client_failover",
+    "skerry/dashboard": "e2e/chaos/test_dashboard*",
+    "skerry/dev": "e2e/test_dev",
+    "skerry/experiments": "e2e/chaos/test_experiments e2e/chaos/test_interrupted_runs",
+    "skerry/gateway": "e2e/networking/test_gateway",
+    "skerry/replay": "e2e/test_replay",
+}
+"""The system tests of each part of the repository, as globs below ``tests``. The longest matching path counts.
+
+Imports do not show them, because most system tests only run commands.
+"""
 
 
 def changed_files(base: str) -> list[Path]:
@@ -28,7 +83,29 @@ def changed_files(base: str) -> list[Path]:
 
 
 def closest_tests(file: Path) -> set[Path]:
-    """Return the test files to run for a changed file. All paths are relative to the repository's root."""
+    """Return the unit and simulation tests for a changed file. All paths are relative to the repository's root."""
+    return {test for test in _candidates(file) if not is_system_test(test)}
+
+
+def closest_system_tests(file: Path) -> set[Path]:
+    """Return the system tests for a changed file: those of its area, and the integration tests that mirror it."""
+    if file.suffix == ".md":
+        return set()
+    if file.parts[0] in ("tests", "testbed", "benchmarks"):
+        return set(filter(is_system_test, _candidates(file)))
+    area = next((path.as_posix() for path in (file, *file.parents) if path.as_posix() in AREAS), "")
+    listed = {test for pattern in AREAS.get(area, "").split() for test in TESTS.glob(f"{pattern}.py")}
+    # A whole package's folder would take minutes, so only that of a sub-package counts.
+    mirrored = _tests_in(INTEGRATION.joinpath(*file.parts[:2])) if len(file.parts) > 2 else set()
+    return listed | mirrored
+
+
+def is_system_test(file: Path) -> bool:
+    """Return whether a file is one of the tests with real processes."""
+    return any(map(file.is_relative_to, SYSTEM))
+
+
+def _candidates(file: Path) -> set[Path]:
     package = file.parts[0]
     if file.is_relative_to(TESTS) and file.name.startswith("test_"):
         return {file} & _tests_in(file.parent)
@@ -44,7 +121,7 @@ def closest_tests(file: Path) -> set[Path]:
 
 
 def _tests_in(folder: Path) -> set[Path]:
-    return {test for test in folder.rglob("test_*.py") if not any(map(test.is_relative_to, SYSTEM))}
+    return set(folder.rglob("test_*.py"))
 
 
 def _importers(file: Path, folder: Path) -> set[Path]:
@@ -86,16 +163,22 @@ def main(base: str) -> int:
             print(ran.stdout, end="")
             return 1
 
-    tests = {file: closest_tests(file) for file in changed}
+    tests = {file: closest_tests(file) | closest_system_tests(file) for file in changed}
     selected = sorted({test for files in tests.values() for test in files})
-    code = 0
-    if selected:
-        options = ["--quiet", "--stage=gate", "--numprocesses=auto", "--dist=worksteal"]
-        code = subprocess.run([sys.executable, "-m", "pytest", *options, *selected]).returncode
+    system = list(filter(is_system_test, selected))
+    fast = [test for test in selected if test not in system]
+    has_run = False
+    # The fast tests come first, so that a simple mistake does not have to wait for a cluster.
+    for files, distribution in ((fast, "worksteal"), (system, "loadgroup")):
+        options = ["--quiet", "--stage=gate", "--numprocesses=auto", f"--dist={distribution}"]
+        code = subprocess.call([sys.executable, "-m", "pytest", *options, *files]) if files else NO_TESTS_COLLECTED
+        if code not in (0, NO_TESTS_COLLECTED):
+            return code
+        has_run = has_run or code == 0
     for file in changed:
-        if code == NO_TESTS_COLLECTED or not tests[file]:
-            print(f"No fast test was run for {file}.")
-    return 0 if code == NO_TESTS_COLLECTED else code
+        if not (has_run and tests[file]):
+            print(f"No test was run for {file}.")
+    return 0
 
 
 if __name__ == "__main__":
