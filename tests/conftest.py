@@ -29,7 +29,7 @@ from tests.support.traces.emits import validating_tracers
 
 NO_SKIPS = os.environ.get("SKERRY_NO_SKIPS") == "1"
 
-pytest_plugins = ["pytester", "tests.support.stages"]
+pytest_plugins = ["pytester", "tests.support.interrupts", "tests.support.stages"]
 
 patch_asyncio_timeout()
 
@@ -48,8 +48,8 @@ os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
 """Otherwise importing NumPy starts a thread for each CPU, which spins for longer than the import takes."""
 
-gc.set_threshold(20_000)
-"""At the default of 700, full collections keep scanning the thousands of collected tests."""
+gc.set_threshold(100_000)
+"""At the default of 700, collections keep scanning the objects of a test that is still running."""
 
 if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
     # A shell starts background jobs with SIGINT ignored. Children would inherit that, and tests send them Ctrl-C.
@@ -135,10 +135,16 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--rewrite", action="store_true", help="update the expected output of the Raft transcripts")
 
 
-def pytest_collection_finish() -> None:
-    """Keep the modules and the collected tests out of later full collections, which many tests ask for."""
-    gc.collect()
-    gc.freeze()
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Iterator[None]:
+    """Keep the modules and the collected tests out of garbage collections, both now and in the tests that ask."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.enable()
+        gc.collect()
+        gc.freeze()
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
