@@ -93,7 +93,7 @@ def test_node_without_the_hostname_label_is_in_no_domain() -> None:
 def test_a_broken_rule_is_caught(function: str, monkeypatch: pytest.MonkeyPatch) -> None:
     module, name = function.rsplit(".", 1)
     monkeypatch.setattr(importlib.import_module(f"scheduler.{module}"), name, BREAKS[function])
-    assert report(CASES)["failed"]
+    assert any(report([case])["failed"] for case in CASES)
 
 
 def run(tmp_path: Path, text: str, *options: str) -> int:

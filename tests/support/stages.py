@@ -3,19 +3,27 @@
 A test is in the gate unless it is marked `slow`. The stage of a slow test follows from what it needs and where it is,
 so every test is in exactly one. Without ``--stage``, all of them run.
 
+Two marks keep only some cases of a parametrized test in the gate, and make the others slow:
+
+- ``slow_except("kill", "pause-*")`` keeps the cases whose IDs match these globs.
+- ``slow_combinations`` keeps just enough cases of several stacked ``parametrize`` marks to use each of their values.
+  ``slow_combinations("fault", "verdict")`` does so for the values of these arguments.
+
 A test marked `soak` is deselected unless SKERRY_SOAK=1, as in `make soak`. See `tests.support.budget`.
 """
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
+from fnmatch import fnmatchcase
 
 import pytest
 
 from tests.support.budget import SOAK
 
-STAGES = ("gate", "simulation", "clusters", "experiments", "compose", "vm")
+STAGES = ("gate", "unit", "simulation", "clusters", "experiments", "compose", "vm")
 SYSTEM = ("tests/integration/", "tests/e2e/")
+WHOLE_CLUSTERS = ("tests/simulation/chaos/",)
 EXPERIMENTS = ("tests/integration/chaos/", "tests/e2e/chaos/")
 HEAVY_MARKS = ("docker", "qemu")
 """Such a test keeps two CPUs busy. Two of them would miss their deadlines if they ran at the same time."""
@@ -28,7 +36,7 @@ def stage_of(item: pytest.Item) -> str:
     if not item.get_closest_marker("slow"):
         return "gate"
     if not item.nodeid.startswith(SYSTEM):
-        return "simulation"
+        return "simulation" if item.nodeid.startswith(WHOLE_CLUSTERS) else "unit"
     if item.get_closest_marker("qemu"):
         return "vm"
     if item.get_closest_marker("docker"):
@@ -47,6 +55,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 @pytest.hookimpl(tryfirst=True)  # before xdist reads the groups
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     stage = config.getoption("stage")
+    if stage is not None:  # otherwise the arguments may name single cases, and the marks would not find theirs
+        _mark_slow_cases(items)
 
     def is_selected(item: pytest.Item) -> bool:
         return stage in (None, stage_of(item)) and (SOAK or not item.get_closest_marker("soak"))
@@ -55,6 +65,45 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     items[:] = filter(is_selected, items)
     if config.getoption("loadgroup", False):
         _group_files(items)
+
+
+def _mark_slow_cases(items: list[pytest.Item]) -> None:
+    cases_by_test: dict[str, list[pytest.Function]] = defaultdict(list)
+    for item in items:
+        marks = {mark.name for mark in item.iter_markers()}
+        if marks & {"slow_except", "slow_combinations"} and not marks & {"slow", "soak"}:
+            cases_by_test[item.nodeid.partition("[")[0]].append(item)
+    for cases in cases_by_test.values():
+        named = cases[0].get_closest_marker("slow_except")
+        in_gate = _matching(cases, named.args) if named else _covering(cases)
+        for case in cases:
+            if case not in in_gate:
+                case.add_marker(pytest.mark.slow)
+
+
+def _matching(cases: list[pytest.Function], patterns: tuple[str, ...]) -> list[pytest.Function]:
+    matching = []
+    for pattern in patterns:
+        matches = [case for case in cases if fnmatchcase(case.callspec.id, pattern)]
+        if not matches:  # a renamed case must not leave the gate unnoticed
+            raise pytest.UsageError(f"{cases[0].nodeid}: slow_except({pattern!r}) matches no case")
+        matching += matches
+    return matching
+
+
+def _covering(cases: list[pytest.Function]) -> list[pytest.Function]:
+    """Choose cases until each value of each ``parametrize`` is in one: 4 of 4 × 3, for example."""
+    names = cases[0].get_closest_marker("slow_combinations").args
+    labels = {case: [repr(case.callspec.params[name]) for name in names] or case.callspec._idlist for case in cases}
+    values = {case: list(enumerate(labels[case])) for case in cases}
+    uses = Counter[tuple[int, str]]()
+    chosen = []
+    while any(not uses[value] for own in values.values() for value in own):
+        # Preferring the least used values spreads those of a short list evenly over those of a long one.
+        case = min(cases, key=lambda case: sorted(uses[value] for value in values[case]))
+        chosen.append(case)
+        uses.update(values[case])
+    return chosen
 
 
 def _group_files(items: list[pytest.Item]) -> None:

@@ -18,6 +18,8 @@ class _Instant(selectors.SelectSelector):
         self.now_s = 0.0
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
+        if timeout == 0 and len(self.get_map()) == 1:
+            return []  # callbacks are ready, and the loop's own wake-up socket can wait until none is
         ready = super().select(0)
         if not ready:
             assert timeout is not None, "deadlock: every task is blocked and no timer is set"

@@ -13,7 +13,8 @@ ROOT = Path(__file__).parents[2]
 MARKS = {
     "unit/test_a": ([], "gate"),
     "e2e/test_b": (["docker"], "gate"),
-    "unit/test_c": (["slow"], "simulation"),
+    "unit/test_c": (["slow"], "unit"),
+    "simulation/chaos/test_i": (["slow"], "simulation"),
     "integration/test_d": (["slow"], "clusters"),
     "e2e/chaos/test_e": (["slow"], "experiments"),
     "e2e/chaos/test_f": (["slow", "docker"], "compose"),
@@ -32,6 +33,37 @@ def test_stage_runs_its_own_tests_and_prints_their_times(stage: str, pytester: p
         pytester.makepyfile(**{f"tests/{name}": "\n".join(lines)})
     output = pytester.runpytest(f"--stage={stage}", plugins=[stages]).stdout.str()
     assert set(re.findall(r"\d s  tests/(.*)\.py", output)) == {name for name in MARKS if MARKS[name][1] == stage}
+
+
+def passed_cases(pytester: pytest.Pytester, mark: str, stage: str) -> list[str]:
+    pytester.makeini("[pytest]\nmarkers =\n slow\n slow_except\n slow_combinations")
+    matrix = '@pytest.mark.parametrize("b", "xy")\n@pytest.mark.parametrize("a", "1234")'
+    pytester.makepyfile(test_matrix=f"import pytest\n{matrix}\n@pytest.mark.{mark}\ndef test_it(a, b): pass")
+    result = pytester.runpytest("-v", f"--stage={stage}", plugins=[stages])
+    if result.ret == pytest.ExitCode.USAGE_ERROR:
+        raise pytest.UsageError(result.stderr.str())
+    return re.findall(r"\[(.*)\] PASSED", result.stdout.str())
+
+
+@pytest.mark.parametrize(
+    ("mark", "in_gate"),
+    [
+        ("slow_combinations", "1-x 2-y 3-x 4-y"),
+        ("slow_combinations('b')", "1-x 1-y"),
+        ("slow_except('1-*', '4-y')", "1-x 1-y 4-y"),
+    ],
+)
+def test_gate_runs_some_cases_and_a_stage_the_others(mark: str, in_gate: str, pytester, monkeypatch) -> None:
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
+    gate, others = passed_cases(pytester, mark, "gate"), passed_cases(pytester, mark, "unit")
+    assert gate == in_gate.split()
+    assert sorted(gate + others) == [f"{a}-{b}" for a in "1234" for b in "xy"]
+
+
+def test_case_that_does_not_exist_is_an_error(pytester: pytest.Pytester, monkeypatch) -> None:
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
+    with pytest.raises(pytest.UsageError, match="matches no case"):
+        passed_cases(pytester, "slow_except('1-x', '5-x')", "gate")
 
 
 def test_full_run_includes_every_stage() -> None:

@@ -55,6 +55,7 @@ def test_correct_run_stays_clean_and_checked(tmp_path: Path, seed: int) -> None:
 @pytest.mark.parametrize(
     "name", sample(["ack-before-sync", "apply-twice", "no-pre-vote", "abort-stops-source"], in_ci=["ack-before-sync"])
 )
+@pytest.mark.slow
 def test_violation_counts_only_after_the_cut(tmp_path: Path, name: str) -> None:
     checker = MUTATIONS[name].checker
     traces = (simulate(tmp_path / str(seed), seed, name) for seed in range(60))

@@ -41,6 +41,7 @@ def chaos(tmp_path, monkeypatch):
     ("owner", "name", "verdict"),
     [(Run, "_faults", "unknown"), (Run, "_clean_up", "pass"), (runs, "write_report", "pass")],
 )
+@pytest.mark.slow_except("Run-_faults-*", "skerry*")
 def test_sweep_writes_the_runs_so_far(chaos, owner, name, verdict):
     out = chaos(owner, name, "sweep", "--vary=raft.election_timeout_ms=300,600")
     sweep = json.loads((out / "sweep.json").read_text())

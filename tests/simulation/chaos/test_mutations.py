@@ -285,6 +285,7 @@ def test_update_that_reserves_too_little_or_too_much_is_caught(name: str) -> Non
         )
 
 
+@pytest.mark.slow
 def test_replacement_that_starts_out_of_order_is_caught() -> None:
     """Random seeds rarely replace two ordered allocations at once."""
     job = {
@@ -335,6 +336,7 @@ def test_restart_that_keeps_the_old_config_map_is_caught(monkeypatch: pytest.Mon
     assert _violated(suitable) == {"revisions"}
 
 
+@pytest.mark.slow
 def test_leader_that_stays_on_a_full_disk_is_caught(tmp_path: Path) -> None:
     text = """
         duration = "6s"
@@ -407,6 +409,7 @@ def test_double_vote_is_caught_when_two_candidates_cannot_reach_each_other(tmp_p
     _assert_caught_only_with("double-vote", text, tmp_path)
 
 
+@pytest.mark.slow
 def test_losing_submission_that_places_is_caught(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     # The followers submit without a plan, as in a burst, so the jobs that they create are pending.
     # With the delay, the leader plans the same job before it has applied their submission.

@@ -37,6 +37,7 @@ LEADER_CUT = '{ t = "4s", for = "1s", fault = "isolate", target = "leader" }'
         pytest.param([FOLLOWER_CUT, LEADER_CUT], 1.2, 0, "violated", id="another-election"),
     ],
 )
+@pytest.mark.slow_except("explained-by-the-stall", "another-election")
 def test_election_after_a_short_stall(
     faults: list[str],
     stall_in_timeouts: float,

@@ -12,6 +12,7 @@ from skerry.experiments import runs
 
 
 @pytest.mark.parametrize("error", [OSError(errno.ENOSPC, "No space left on device"), MemoryError()])
+@pytest.mark.slow_except("error0")
 def test_result_is_written_without_a_report(tmp_path, monkeypatch, error):
     monkeypatch.setattr(runs, "write_report", Mock(side_effect=error))
     scenario, said = tmp_path / "quiet.toml", []

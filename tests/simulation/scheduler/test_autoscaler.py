@@ -117,6 +117,7 @@ def test_partitioned_node_prevents_scale_down(service: Service) -> None:
     service.reaches(1, within_s=30)
 
 
+@pytest.mark.slow
 def test_unready_low_index_does_not_prevent_a_scale_down(service: Service) -> None:
     apart = {"topologyKey": "skerry/node", "labelSelector": {"matchLabels": {"skerry/job": "web"}}}
     service.fields["affinity"] = {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [apart]}}
@@ -131,6 +132,7 @@ def test_unready_low_index_does_not_prevent_a_scale_down(service: Service) -> No
     assert (shown["replicas"], shown["counts"]["ready"]) == (1, 1)
 
 
+@pytest.mark.slow
 def test_utilization_refers_to_the_requests_of_the_copies_that_serve(service: Service) -> None:
     metric = {"name": "cpu", "averageUtilization": 100}  # a simulated workload uses all of its 100m
     service.fields["strategy"] = {"rollingUpdate": {"maxUnavailable": 0, "maxSurge": 1}}
@@ -191,6 +193,7 @@ def test_memory_is_measured_against_a_quantity_or_the_request(service: Service) 
     ],
     ids=["start", "readiness-flap", "no-probe"],
 )
+@pytest.mark.slow_except("start")
 def test_only_steady_usage_counts(
     service: Service, monkeypatch: pytest.MonkeyPatch, fields: dict[str, Any], unready: str, busy_s: tuple[float, float]
 ) -> None:
@@ -218,6 +221,7 @@ SLOW_SURGE = {
 
 
 @pytest.mark.parametrize("cause", ["surge", slow("migration"), slow("lost-node")])
+@pytest.mark.slow
 def test_temporary_copy_is_not_demand(service: Service, cause: str) -> None:
     service.fields = SLOW_SURGE | {"on_disconnect": "replace"}
     # Exactly what a simulated workload uses.
@@ -267,6 +271,7 @@ def test_new_leader_scales_out_before_a_peak_that_its_predecessor_learned(servic
     assert "is forecast at" in status["decisions"][0]["reason"]
 
 
+@pytest.mark.slow
 def test_lstm_from_a_config_map_scales_out_before_a_peak(service: Service) -> None:
     def phase_s() -> int:
         return service.world.now_ns // 10**9 % 12

@@ -109,6 +109,7 @@ def test_fenced_service_does_not_make_an_outage_restart_batch_work(cluster: SimC
 
 
 @pytest.mark.parametrize(("is_stale", "mutations"), [(False, []), (True, []), (True, ["placed-after-lease-expiry"])])
+@pytest.mark.slow_except("False-mutations0")
 def test_nothing_is_placed_on_a_node_whose_lease_has_expired(
     cluster: SimCluster, monkeypatch: pytest.MonkeyPatch, is_stale: bool, mutations: list[str]
 ) -> None:

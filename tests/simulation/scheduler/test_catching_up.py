@@ -20,6 +20,7 @@ from tests.support.sim.cluster import SimCluster
 
 
 @pytest.mark.parametrize(("delay_ms", "has_journal"), [(0, False), (150, False), (0, True)])
+@pytest.mark.slow_except("150-False", "0-True")
 def test_replica_that_receives_a_snapshot_forks_only_once_it_is_cut_off(
     monkeypatch: pytest.MonkeyPatch, delay_ms: int, has_journal: bool
 ) -> None:

@@ -163,6 +163,7 @@ def test_failing_disk_acknowledges_nothing_and_leaves_no_partial_file(split: Spl
 
 @pytest.mark.parametrize("damage", ["checksum", "command", "checkpoint"])
 @pytest.mark.parametrize("has_quorum", [False, True])
+@pytest.mark.slow_combinations
 def test_damaged_journal_keeps_its_intact_work_even_after_another_restart(
     split: Split, damage: str, has_quorum: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:

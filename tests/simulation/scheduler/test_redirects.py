@@ -47,6 +47,7 @@ def sessions_of(cluster: SimCluster, node: str) -> list[str]:
 
 
 @pytest.mark.parametrize("effect", [CUT, LinkEffect(latency_ms=int(1000 * DIAL_TIMEOUT_S))], ids=["cut", "slow"])
+@pytest.mark.slow_except("cut")
 def test_agent_stays_until_it_reaches_its_owner(cluster: SimCluster, effect: LinkEffect) -> None:
     before = {node: sessions_of(cluster, node) for node in cluster.nodes}
     others = [(node, replica) for node in cluster.nodes for replica in REPLICAS if replica != before[node][-1]]
@@ -76,6 +77,7 @@ def test_agent_says_hello_as_soon_as_it_has_left(cluster: SimCluster) -> None:
 
 
 @pytest.mark.parametrize("stopping", ["previous", "owner"])
+@pytest.mark.slow_except("previous")
 def test_workloads_survive_a_drain_during_a_move(cluster: SimCluster, replicas, monkeypatch, stopping: str) -> None:
     moves, try_to_move = [], Session._try_to_move
 

@@ -149,6 +149,7 @@ def test_follower_behind_a_very_slow_link_owns_no_shard(bench: Bench) -> None:
     assert bench.owners() == ("n1", "n2")
 
 
+@pytest.mark.slow
 def test_leadership_moves_only_if_another_replica_is_closer_to_a_quorum(bench: Bench) -> None:
     world, core = bench.world, bench.replicas["n2"].replication.driver.core
     for name in REPLICAS:
@@ -166,6 +167,7 @@ def test_leadership_moves_only_if_another_replica_is_closer_to_a_quorum(bench: B
 
 
 @pytest.mark.parametrize(("lease_ms", "latency_ms"), [(3500, 250), (3500, 550), (10_000, 730)])
+@pytest.mark.slow_except("3500-550")
 def test_nodes_can_get_work_although_the_links_of_the_leader_became_slow(
     monkeypatch: pytest.MonkeyPatch, lease_ms: int, latency_ms: int
 ) -> None:
@@ -184,6 +186,7 @@ def test_nodes_can_get_work_although_the_links_of_the_leader_became_slow(
 
 @pytest.mark.parametrize("lease_ms", [3500, 10_000])
 @pytest.mark.parametrize("links", [[("n2", "n3")], [("n3", "n2")], [("n2", "n3"), ("n3", "n2")]], ids=str)
+@pytest.mark.slow_combinations
 def test_no_node_is_absent_while_the_followers_are_cut_off_from_each_other(
     monkeypatch: pytest.MonkeyPatch, links: list[tuple[str, str]], lease_ms: int
 ) -> None:
@@ -313,6 +316,7 @@ def test_replica_does_not_take_its_hung_disk_for_a_lost_quorum(bench: Bench) -> 
 
 
 @pytest.mark.parametrize("stall_s", [1.99, 5])
+@pytest.mark.slow_except("1.99")
 def test_replica_does_not_take_its_stall_for_a_lost_quorum(bench: Bench, stall_s: float) -> None:
     world = bench.world
     bench.cluster.submit("web", "/bin/sleep", "900", consistency="available")
@@ -352,6 +356,7 @@ def test_follower_behind_a_saturated_link_is_not_ready(bench: Bench, bytes_per_s
     ],
     ids=["busy", "distant", "around-the-limit", "very-distant"],
 )
+@pytest.mark.slow_except("busy", "around-the-limit")
 def test_follower_behind_a_link_that_keeps_up_stays_ready(bench: Bench, effect: LinkEffect, settling_s: int) -> None:
     bench.world.network.impair("slow", [pair for pair in permutations(REPLICAS, 2) if "n3" in pair], effect)
     bench.world.run_for(settling_s)
@@ -369,6 +374,7 @@ def readiness_during_writes(bench: Bench, write_bytes: int, seconds: int) -> lis
 
 
 @pytest.mark.parametrize("repaired", ["disk", "links"])
+@pytest.mark.slow_except("disk")
 def test_node_that_reaches_only_a_hung_follower_is_cut_off(bench: Bench, repaired: str) -> None:
     cluster = bench.cluster
     cluster.submit("web", "/bin/sleep", "900", on_disconnect="stop")

@@ -141,6 +141,7 @@ FOUND: dict[Callable[[pytest.MonkeyPatch], None], tuple[str, str, int]] = {
 
 
 @pytest.mark.parametrize("broken", FOUND, ids=lambda broken: broken.__name__)
+@pytest.mark.slow_except("double_vote", "own_write_counted_at_once", "votes_for_a_shorter_log")
 def test_mutation_is_caught_with_a_shortest_path(
     broken: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:

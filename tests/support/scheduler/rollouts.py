@@ -9,23 +9,30 @@ from scheduler.model.responses.jobs import RolloutStatus
 from scheduler.model.types import ResolvedJob, UpdatePolicy
 from scheduler.state.apply.jobs.deployment import rollout_due
 from scheduler.state.results import JobResult
+from tests.support.budget import SOAK
 from tests.support.scheduler.scheduler_world import BAD, STOPPED, SchedulerWorld, job
 from tests.support.scheduler.state_queries import job_detail
 from tests.support.scheduler.state_views import whole
 
 ROLLING = UpdatePolicy(unavailable_max=1, ready_ms=5_000, deadline_ms=60_000)
 WEB = "default/web"
+RESTART_EVERY = 4
+"""A restart costs more than the rest of a step. The first follows the second step, so it is usually in an update."""
 
 
 class RolloutWorld(SchedulerWorld):
     """A world whose nodes follow their orders at once, and whose leader advances rollouts."""
+
+    steps = 0
 
     def evaluate(self) -> Any:
         """Propose the rollout steps that are due, as the leader does, and return the command."""
         command, _ = rollout_due(self.state.store, self.now_ms)
         if command is not None:
             self.apply(command)
-            self.restart()
+            if SOAK or self.steps % RESTART_EVERY == 1:
+                self.restart()
+            self.steps += 1
         return command
 
     def restart(self) -> None:

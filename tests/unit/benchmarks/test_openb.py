@@ -31,6 +31,7 @@ def asked(files: tuple[Path, Path], *more: str) -> list[str]:
 
 
 @pytest.mark.parametrize("policy", POLICIES)
+@pytest.mark.slow_except("default", "fgd")
 def test_results_are_reported_for_each_policy(
     files: tuple[Path, Path], policy: str, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -131,6 +131,7 @@ IN_CI = ("partition", "flap", "power-all", "wipe", "kill-sandboxer", "full-disk"
 
 
 @pytest.mark.parametrize("name", sample([name for name in FAULTS if FAULTS[name].backends], IN_CI))
+@pytest.mark.slow_except("partition", "kill-sandboxer", "full-disk")
 def test_example_has_its_effect_and_the_cluster_recovers(name, tmp_path):
     example = FAULTS[name].example_step().replace('"2s"', '"1s"').replace('"5s"', '"2.5s"')
     extra = "settings.raft.snapshot_entries = 16" if name == "full-disk" else ""
@@ -147,6 +148,7 @@ def test_no_effect_is_seen_without_its_fault(tmp_path):
         assert not EFFECTS[name](run), name
 
 
+@pytest.mark.slow
 def test_steps_fire_on_time_and_on_distinct_followers_while_no_leader_answers(tmp_path):
     steps = step("1s", "3s", "pause", target="leader") + step("1s", "3s", "ring", target="replicas")
     steps += step("1s", "3s", "kill", target="follower") * 2
@@ -175,6 +177,7 @@ def test_step_that_cannot_match_is_reported_before_any_fault(late, words, tmp_pa
     assert not run.faults
 
 
+@pytest.mark.slow
 def test_healing_a_disk_fault_does_not_restart_a_killed_replica(tmp_path):
     run = Outcome(
         tmp_path, step("1s", "3s", "kill", target="replica:n2") + step("1s", "1s", "hung-disk", target="replica:n2")

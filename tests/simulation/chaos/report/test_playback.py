@@ -82,7 +82,7 @@ def story_of(trace: Trace, name: str) -> str:
     return "\n".join(step.text for step in life.steps)
 
 
-@pytest.mark.parametrize("seed", sample(range(50), in_ci=[2, 13, 26, 41], in_gate=[2]))
+@pytest.mark.parametrize("seed", sample(range(50), in_ci=[2, 13, 26, 41], in_gate=[]))
 def test_picture_of_a_fuzzed_run_agrees_with_the_true_state(tmp_path: Path, seed: int) -> None:
     witness = Witness()
     with quiet_log():
@@ -90,6 +90,11 @@ def test_picture_of_a_fuzzed_run_agrees_with_the_true_state(tmp_path: Path, seed
     trace = read_trace(tmp_path)
     assert check_picture(trace, witness) == []
     assert all(life.steps for life in followed_lives(trace) if life.kind == "write")
+
+
+def test_picture_agrees_with_the_true_state(replaced: Run) -> None:
+    trace, witness, _ = replaced
+    assert check_picture(trace, witness) == []
 
 
 @pytest.mark.parametrize(
@@ -102,7 +107,6 @@ def test_picture_of_a_fuzzed_run_agrees_with_the_true_state(tmp_path: Path, seed
 )
 def test_wrong_picture_is_found(replaced: Run, monkeypatch: pytest.MonkeyPatch, part, name, mutate) -> None:
     trace, witness, _ = replaced
-    assert check_picture(trace, witness) == []
     monkeypatch.setattr(playback, name, mutate(getattr(playback, name)))
     assert any(f"the {part} of" in failure.detail for failure in check_picture(trace, witness))
 
@@ -127,6 +131,7 @@ def test_copies_on_a_node_without_a_trace_are_only_believed(replaced: Run) -> No
     assert copies(picture(without_a1, run, 5)) == [("a1", "believed", "running"), ("a2", "running", "running")]
 
 
+@pytest.mark.slow
 def test_copy_whose_end_nobody_saw_is_unknown(tmp_path: Path) -> None:
     step = '[[at]]\nt = "2s"\nfault = "power-agent"\ntarget = "agent:2"\nfor = "3s"'
     trace, _, run_id = run(tmp_path, step, fault_s=4)
@@ -187,6 +192,7 @@ def test_write_in_doubt_names_the_entry_that_overwrote_it(fenced: Run) -> None:
     assert doubt.life.outcome.startswith(f"overwritten on {entry.n} by an entry of term {entry.number('term') + 1}")
 
 
+@pytest.mark.slow
 def test_provisional_writes_are_in_doubt_until_the_merge(tmp_path: Path) -> None:
     trace, _, run_id = run(tmp_path, 'consistency = "available"\nsides = { a = "leader", b = "rest" }', fault_s=8)
     provisional = [doubt for doubt in writes_in_doubt(trace, run_id) if "provisional" in doubt.answer]

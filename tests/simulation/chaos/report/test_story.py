@@ -58,6 +58,7 @@ def test_separate_cuts_that_form_a_ring_are_reported_as_a_ring(tmp_path: Path) -
 @pytest.mark.parametrize(
     ("fault", "verb", "wrong"), [("drop-inbound", "hear", "reach"), ("drop-outbound", "reach", "hear")]
 )
+@pytest.mark.slow_combinations
 def test_one_way_cut_is_blamed_in_its_own_direction(tmp_path: Path, target, fault, verb, wrong) -> None:
     story, _ = told(tmp_path, step("0.5s", fault, "2s", target=target), seconds=3)
     page = render(read_trace(tmp_path), title="one way")
@@ -80,6 +81,7 @@ def test_partial_partition_names_the_stranded_follower(tmp_path: Path) -> None:
     assert lines["Availability"].startswith(f"No outage of the whole cluster. Unable to write: clients of {follower}")
 
 
+@pytest.mark.slow
 def test_flap_is_reported_once_and_late_votes_are_not_counted(tmp_path: Path) -> None:
     story, lines = told(tmp_path, step("0.5s", "flap", "5s", groups=["leader", "rest"], period="500ms"), seconds=6)
     for text in (story, lines["Faults"]):
@@ -91,12 +93,14 @@ def test_flap_is_reported_once_and_late_votes_are_not_counted(tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("fault", ["kill", "power"])
+@pytest.mark.slow_except("kill")
 def test_pause_outlasts_a_restart_and_is_blamed_first(tmp_path: Path, fault: str) -> None:
     faults = step("0.5s", "pause", "2.5s", target="replicas"), step("1s", fault, "0.5s", target="replicas")
     story, _ = told(tmp_path, *faults)
     assert re.search(r"Outage: no write was acknowledged for 2\.\d s, .* Cause: the leader n\d was paused", story)
 
 
+@pytest.mark.slow
 def test_requested_transfer_is_not_blamed_on_a_fault(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def leave_connected(*_: object) -> None:
         """Reduce `interrupt-transfer` to its API request."""
@@ -110,6 +114,7 @@ def test_requested_transfer_is_not_blamed_on_a_fault(tmp_path: Path, monkeypatch
         assert re.search(r"Cause: n\d transferred leadership to n\d because an operator requested it\.$", text)
 
 
+@pytest.mark.slow
 def test_overlapping_faults_are_each_reported_and_explain_a_stall(tmp_path: Path) -> None:
     spokes = [f"replica:n{number}" for number in (1, 2, 3, 5)]
     story, lines = told(
@@ -167,6 +172,7 @@ def test_summary_tells_what_happened_to_the_workloads_of_a_lost_node(tmp_path: P
     )
 
 
+@pytest.mark.slow
 def test_story_and_summary_agree_with_the_metrics(tmp_path: Path) -> None:
     result = run_scenario(load_scenario("two-sites"), out=tmp_path)
     trace, measured = read_trace(tmp_path), result.metrics
@@ -188,6 +194,7 @@ def test_summary_of_a_violation_still_says_whether_a_write_was_lost(tmp_path: Pa
     assert re.search(r"n\d stepped down only [\d.]+ s after", headlines(read_trace(tmp_path))[1].text)
 
 
+@pytest.mark.slow
 def test_jobs_of_the_load_are_summarised_together(tmp_path: Path) -> None:
     load = 'jobs = 12\nreplicas = 1\nkind = "service"\ncommand = ["/bin/sleep", "100"]'
     story, lines = told(tmp_path, step("1s", "kill", "1s", target="follower"), seconds=3, agents=1, load=load)
@@ -196,6 +203,7 @@ def test_jobs_of_the_load_are_summarised_together(tmp_path: Path) -> None:
     assert "12 attempts of the load's jobs" in story
 
 
+@pytest.mark.slow
 def test_rewording_a_trace_changes_no_finding_coverage_point_or_cause(tmp_path: Path) -> None:
     faults = step("1s", "isolate", "1s", target="leader"), step("3s", "hung-disk", "2s", target="leader")
     told(tmp_path, *faults, seconds=6, agents=1)

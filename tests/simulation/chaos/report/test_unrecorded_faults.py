@@ -110,12 +110,14 @@ def test_node_that_died_with_its_workloads_is_not_accused_of_a_double_run(tmp_pa
     assert observed_faults(trace) == []
 
 
+@pytest.mark.slow
 def test_witness_dates_the_end_of_a_workload_to_the_power_cut(tmp_path: Path) -> None:
     _, witness = run(tmp_path, step(2, "power-agent", "agent:1", 1), duration_s=4)
     first = next(process for process in witness.processes if process.node == "a1")
     assert first.until_s == witness.ended_s[first.allocation, first.epoch][0]
 
 
+@pytest.mark.slow
 def test_restarted_agent_does_not_prove_that_a_workload_outlived_its_sandboxer(tmp_path: Path) -> None:
     steps = (
         step(2, "kill-agent", "agent:1", 1),
@@ -127,6 +129,7 @@ def test_restarted_agent_does_not_prove_that_a_workload_outlived_its_sandboxer(t
     assert "at once" not in story(without_fault_records(trace, is_live=True))
 
 
+@pytest.mark.slow
 def test_frozen_node_is_not_accused_of_a_double_run(tmp_path: Path) -> None:
     trace, witness = run(tmp_path, step(2, "stall", "agent:1", 22))
     assert list(problems(trace, witness)) == []
@@ -145,6 +148,7 @@ def test_frozen_node_is_not_accused_of_a_double_run(tmp_path: Path) -> None:
         ("restart", "shut down, and started again"),
     ],
 )
+@pytest.mark.slow_except("pause-*", "isolate-*")
 def test_story_names_what_happened_to_the_leader(tmp_path: Path, fault: str, told: str) -> None:
     settings = '[settings]\n"raft.election_timeout_ms" = 300'
     trace, witness = run(tmp_path, step(4, fault, "leader", 5), duration_s=11, more=settings)
@@ -155,6 +159,7 @@ def test_story_names_what_happened_to_the_leader(tmp_path: Path, fault: str, tol
 
 
 @pytest.mark.parametrize("afterwards", ["", "power-agent", "stall"])
+@pytest.mark.slow_except("stall")
 def test_real_double_run_fails_whatever_happens_to_the_node_afterwards(tmp_path: Path, afterwards: str) -> None:
     steps = [step(2, "isolate", "agent:1", 28), step(24, afterwards, "agent:1", 4) if afterwards else ""]
     breaks = 'breaks = ["no-fencing"]'
@@ -202,6 +207,7 @@ def test_slow_start_of_an_agent_is_no_disconnection(is_cut_off: bool) -> None:
 
 @pytest.mark.parametrize("is_cut_off", [False, True])
 @pytest.mark.parametrize("stop", [SimNode.crash, SimNode.stop_agent, SimNode.power_off])
+@pytest.mark.slow_except("crash-*")
 def test_slow_restart_of_an_agent_is_no_disconnection(stop: Callable[[SimNode], None], is_cut_off: bool) -> None:
     with quiet(), World(1) as world:
         cluster = SimCluster(world, nodes=1)

@@ -30,6 +30,7 @@ def run(tmp_path, *steps: str, top: str = 'duration = "3s"'):
 
 
 @pytest.mark.parametrize("name", [name for name, trigger in TRIGGERS.items() if trigger.subject != "allocation"])
+@pytest.mark.slow_except("election", "placement")
 def test_fault_hits_the_subject_right_after_the_event(tmp_path, name):
     top = f"""
         duration = "{9 if name == "node-lost" else 3}s"
@@ -57,6 +58,7 @@ def test_run_whose_trigger_never_fires_cannot_pass(tmp_path):
 
 
 @pytest.mark.parametrize("keeps", [True, False])
+@pytest.mark.slow_except("True")
 def test_fault_that_would_take_the_majority_is_skipped(tmp_path, keeps):
     steps = [
         f'{{t = "{t}s", fault = "kill", target = "replica:{n}", for = "1s"}}' for n, t in enumerate((0, 0.5, 1), 1)
@@ -88,6 +90,7 @@ def test_run_in_which_every_fault_was_skipped_cannot_pass(tmp_path):
     ],
 )
 @pytest.mark.parametrize(("limit", "failed"), [("10ms", ("state-hash-equal",)), ("1s", ())])
+@pytest.mark.slow_combinations
 def test_fault_that_never_begins_does_not_extend_a_deadline(tmp_path, omitted, limit, failed):
     top = f'duration = "3s"\nkeep_majority = true\nexpect.eventually.state-hash-equal = "{limit}"'
     assert (
@@ -96,6 +99,7 @@ def test_fault_that_never_begins_does_not_extend_a_deadline(tmp_path, omitted, l
     )
 
 
+@pytest.mark.slow
 def test_step_may_name_a_replica_beside_its_trigger(tmp_path):
     step = '{t = "0s", on = "new-leader", fault = "cut", from = "trigger", to = "replica:1", for = "1s"}'
     assert run(tmp_path, ELECTION, step).started_s is not None

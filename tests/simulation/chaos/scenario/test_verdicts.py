@@ -65,6 +65,7 @@ async def diverge(api, replica, path, **options):
 
 
 @pytest.mark.parametrize("name", EVENTUALLY)
+@pytest.mark.slow_except("leader", "all-placed")
 def test_eventually_counts_from_the_last_heal(run, name):
     text = f"""
         duration = "6s"
@@ -116,6 +117,7 @@ def test_expectation_with_nothing_to_check_is_unknown(run, expectation):
 
 
 @pytest.mark.parametrize(("start_s", "length_s"), [(0, 3), (0.5, 3), (1, 3), (0, 4)])
+@pytest.mark.slow_except("0.5-3", "0-4")
 def test_outage_counts_anywhere_in_the_load_period(run, start_s, length_s):
     result = run(f"""
         duration = "4s"
@@ -126,6 +128,7 @@ def test_outage_counts_anywhere_in_the_load_period(run, start_s, length_s):
     assert not any("did not stop" in reason for reason in result.reasons)
 
 
+@pytest.mark.slow
 def test_write_whose_response_is_lost_is_not_availability(run):
     result = run('duration = "2s"\nload.rate = "2/s"', lose_responses)
     assert result.verdict == "unknown"
@@ -140,6 +143,7 @@ def test_idle_time_is_neither_an_outage_nor_recovery(run):
     assert (result.metrics["unavailable_ms"], result.metrics["recovery_ms"]) == (0, 0)
 
 
+@pytest.mark.slow
 def test_clients_that_all_use_a_cut_off_replica_have_an_outage(run):
     result = run("""
         duration = "5s"
@@ -170,6 +174,7 @@ def test_different_state_hashes_fail(run):
     assert run('duration = "1s"\nexpect.eventually.state-hash-equal = "1s"', diverge).verdict == "fail"
 
 
+@pytest.mark.slow
 def test_all_placed_covers_jobs_submitted_after_the_heal(run):
     result = run("""
         duration = "3s"
@@ -230,6 +235,7 @@ def test_all_placed_is_unknown_if_no_process_starts(run):
     assert result.reasons == ("all-placed had nothing to check: 1 job(s) never started a process",)
 
 
+@pytest.mark.slow
 def test_run_is_inconclusive_if_the_leader_of_its_sides_is_replaced_before_the_fault(run):
     async def transfer_leadership(api, replica, path, *, body=None, timeout_s):
         if path == "/v1/jobs" and body and body["request_id"].endswith(".n1.2"):

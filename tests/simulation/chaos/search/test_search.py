@@ -76,6 +76,7 @@ def test_clean_search_can_be_extended(chaos, tmp_path):
     assert not list((tmp_path / "runs").iterdir())
 
 
+@pytest.mark.slow
 def test_failure_without_faults_is_reported_as_a_baseline_failure(chaos, tmp_path):
     (tmp_path / "fast.toml").write_text('name = "fast"\nduration = "2s"\nexpect.budget.write_p50_ms = 0')
     code, printed = chaos("search", tmp_path / "fast.toml", "--backend", "sim", "--out", tmp_path / "search")
@@ -121,6 +122,7 @@ def test_star_stalls_although_a_replica_reaches_a_majority_and_mesh_does_not(cha
     assert chaos(*again, tmp_path / "mesh", "--set", "links.topology=mesh")[0] == 0
 
 
+@pytest.mark.slow
 def test_mostly_undecided_search_exits_with_6_and_keeps_one_report(chaos, tmp_path):
     # Only a fault on the leader causes an election, and without one the budget has nothing to measure.
     (tmp_path / "elect.toml").write_text('name = "elect"\nduration = "2s"\nexpect.budget.elect_ms = 9000')

@@ -101,6 +101,7 @@ def test_scenario_has_its_documented_verdict_and_shows_its_lesson(name, tmp_path
         assert re.fullmatch(r"n\d lost its shard to n\d and n\d( for [\d.]+ s)?\.", summary["Shards"])
 
 
+@pytest.mark.slow
 def test_identical_submissions_on_both_sides_are_no_conflicts(tmp_path):
     scenario = load_scenario("cap-available")
     result = run_scenario(replace(scenario, load=replace(scenario.load, sides_differ=False)), out=tmp_path)
@@ -111,6 +112,7 @@ def test_identical_submissions_on_both_sides_are_no_conflicts(tmp_path):
     assert "conflict" not in told
 
 
+@pytest.mark.slow
 def test_partial_partition_deposes_the_leader_without_pre_vote(tmp_path):
     result = run_scenario(replace(load_scenario("cloudflare-2020"), breaks=("no-pre-vote",)), out=tmp_path)
     assert result.verdict == "fail"
@@ -133,6 +135,7 @@ def test_leader_with_an_uncertain_clock_rejects_writes_until_it_recovers(tmp_pat
 
 
 @pytest.mark.parametrize(("name", "bug"), [("commit-wait", "no-commit-wait"), ("clock-jump", "timestamp-from-clock")])
+@pytest.mark.slow_except("commit-wait-*")
 def test_timestamp_bug_is_caught_by_its_checker(name, bug, tmp_path):
     scenario = load_scenario(name)
     # The other replicas would overrule a clock that is an hour ahead, so that it never reached the log.

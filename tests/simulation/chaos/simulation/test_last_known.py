@@ -89,6 +89,7 @@ def test_checker_catches_a_stop_that_is_deferred_for_ever(cluster: SimCluster) -
 
 @pytest.mark.parametrize(("shape", "counter"), [({}, "failures"), ({}, "restarts"), (POD, "failures")])
 @pytest.mark.parametrize("lost", ["node", "replicas"])
+@pytest.mark.slow_combinations
 def test_server_that_was_restarting_is_used(cluster: SimCluster, shape: Any, counter: str, lost: str) -> None:
     home, other = start(cluster, *CRASHES_ONCE, delay_s=2, on_disconnect="keep", **shape)
     cluster.until(lambda: cluster.call("GET", "/v1/jobs/default/web")[counter])

@@ -61,6 +61,7 @@ def test_killing_all_members_loses_no_acknowledged_write() -> None:
         assert all(replica.replication.driver.applied_index > applied for replica in trio.live.values())
 
 
+@pytest.mark.slow
 def test_replica_catches_up_although_the_log_is_compacted_past_its_snapshot() -> None:
     trio = FailoverCluster(
         1, seed=9, raft=RaftSection(snapshot_entries=16, snapshot_catchup_entries=0, snapshot_chunk_bytes=4096)

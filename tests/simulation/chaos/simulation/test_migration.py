@@ -100,6 +100,7 @@ def test_counter_continues_on_the_destination() -> None:
 
 
 @pytest.mark.parametrize("case", sample(CASES, in_ci=CASES[::5]), ids="-".join)
+@pytest.mark.slow_except("reserved-kill source", "paused-cut link")
 def test_fault_at_any_step_never_leaves_two_running_copies(case: tuple[str, str]) -> None:
     step, fault = case
     with World(1) as world:

@@ -142,6 +142,7 @@ def test_node_restarts_empty_after_power_loss_and_its_allocations_are_replaced()
         assert later > epoch
 
 
+@pytest.mark.slow
 def test_node_with_a_full_disk_keeps_its_allocations_and_gets_no_new_ones() -> None:
     with World(5) as world:
         cluster = SimCluster(world, nodes=2)
@@ -215,6 +216,7 @@ def test_a_paused_machine_may_run_two_processes_but_has_no_second_effect() -> No
 
 
 @pytest.mark.parametrize("seed", seeds(8, in_ci=2))
+@pytest.mark.slow_except("0")
 def test_a_sandboxer_and_a_session_lost_at_the_same_moment_are_both_replaced(seed: int) -> None:
     with World(seed, policy="random") as world:
         cluster = SimCluster(world, nodes=3)
@@ -244,6 +246,7 @@ def test_wiped_agent_registers_as_a_new_installation_and_its_jobs_keep_running()
         assert allocation["state"] == "running"
 
 
+@pytest.mark.slow
 def test_the_same_seed_gives_the_same_trace_of_the_whole_cluster() -> None:
     def digest(seed: int) -> str:
         with World(seed, policy="random") as world:

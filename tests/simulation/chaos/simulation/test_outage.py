@@ -27,6 +27,7 @@ at = [
     [({}, False), ({"agents": "4"}, False), ({"last": "50s"}, True)],
     ids=["all-lost", "storm", "one-stays-away"],
 )
+@pytest.mark.slow_except("storm", "one-stays-away")
 def test_work_is_replaced_only_if_its_node_stays_down_after_the_others_return(params, is_replaced, tmp_path):
     (tmp_path / "web.yaml").write_text(JOB)
     result = run_scenario(parse_scenario(SCENARIO, str(tmp_path / "outage.toml"), params), out=tmp_path / "run")

@@ -132,6 +132,7 @@ def test_crash_loop_moves_to_another_node_and_keeps_its_backoff_and_retries(shap
 
 @pytest.mark.parametrize("nodes", [1, pytest.param(2, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("crashing", ["main", "sidecar"])
+@pytest.mark.slow_except("main-1")
 def test_crash_loop_stays_once_it_has_tried_every_node(nodes: int, crashing: str) -> None:
     never_starts = {"command": (*CRASHES, "unhealthy=0-9000"), "startupProbe": {"exec": {"command": ["x"]}}}
     with quiet(), World(1) as world:
@@ -144,6 +145,7 @@ def test_crash_loop_stays_once_it_has_tried_every_node(nodes: int, crashing: str
 
 
 @both_shapes
+@pytest.mark.slow_except("single")
 def test_partition_during_the_backoff_of_a_crash_loop_does_not_leave_it_down(
     cluster: SimCluster, shape: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -156,6 +158,7 @@ def test_partition_during_the_backoff_of_a_crash_loop_does_not_leave_it_down(
 
 
 @both_shapes
+@pytest.mark.slow_except("single")
 def test_retry_limit_holds_without_the_replicas(cluster: SimCluster, shape: Any) -> None:
     start_and_isolate(cluster, kind="batch", backoffLimit=3, **shape)
     cluster.world.run_for(30)
@@ -166,6 +169,7 @@ def test_retry_limit_holds_without_the_replicas(cluster: SimCluster, shape: Any)
 
 
 @pytest.mark.parametrize("policy", ["Never", "OnFailure"])
+@pytest.mark.slow_except("Never")
 def test_sidecar_that_keeps_exiting_uses_no_retry(cluster: SimCluster, policy: str) -> None:
     never_starts = {"command": (*CRASHES, "unhealthy=0-9000"), "startupProbe": {"exec": {"command": ["x"]}}}
     cluster.submit(
@@ -177,6 +181,7 @@ def test_sidecar_that_keeps_exiting_uses_no_retry(cluster: SimCluster, policy: s
 
 @both_shapes
 @pytest.mark.parametrize("part", ["agent", "sandboxer", "both"])
+@pytest.mark.slow_combinations
 def test_restart_needs_no_replica_after_a_crash_of_the_node_processes(
     cluster: SimCluster, shape: Any, part: str
 ) -> None:
@@ -194,6 +199,7 @@ def test_restart_needs_no_replica_after_a_crash_of_the_node_processes(
 
 
 @pytest.mark.parametrize("step", CRASH_POINTS)
+@pytest.mark.slow_except("group-made", "waited")
 def test_sandboxer_crash_in_the_middle_of_a_restart_does_not_end_the_attempt(cluster: SimCluster, step: str) -> None:
     start_and_isolate(cluster)
     assert cluster.nodes["a1"].crash_sandboxer_at(step)
@@ -211,6 +217,7 @@ def test_disarmed_crash_point_does_not_fire(cluster: SimCluster) -> None:
 
 
 @both_shapes
+@pytest.mark.slow_except("single")
 def test_fenced_workload_is_not_restarted_even_under_the_next_lease(cluster: SimCluster, shape: Any) -> None:
     cluster.submit("web", *sim_run("500", 0, "alone"), on_disconnect="stop", **shape)
     cluster.until(lambda: len(runs(cluster)) == 5)
@@ -245,6 +252,7 @@ def test_reboot_during_the_backoff_ends_the_attempt(cluster: SimCluster) -> None
 
 @pytest.mark.parametrize(("name", "policy"), [("restart-needs-quorum", "keep"), ("restart-without-lease", "stop")])
 @pytest.mark.parametrize("is_broken", [False, True])
+@pytest.mark.slow_combinations
 def test_checker_catches_its_mutation(cluster: SimCluster, name: str, policy: str, is_broken: bool) -> None:
     with apply_mutations([name] if is_broken else []):
         start_and_isolate(cluster, on_disconnect=policy)

@@ -35,6 +35,7 @@ budget = { unavailable_ms = 1 }
 """
 
 
+@pytest.mark.slow
 def test_a_scenario_over_its_budget_fails_and_says_by_how_much(tmp_path):
     result = run_scenario(parse_scenario(BROKEN_PROMISE, "x.toml"), out=tmp_path)
     assert result.verdict == "fail"
@@ -85,6 +86,7 @@ def test_verdict_is_reproducible_and_holds_on_both_transports(tmp_path):
     assert run_scenario(scenario, out=tmp_path / "c", transport="http").verdict == "pass"
 
 
+@pytest.mark.slow
 def test_slow_links_appear_in_the_summary(tmp_path):
     delay = 'fault = "delay"\nfrom = "leader"\nto = "followers"\nlatency = "40ms"'
     text = BROKEN_PROMISE.replace('fault = "isolate"\ntarget = "leader"', delay)

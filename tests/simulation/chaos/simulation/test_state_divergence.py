@@ -67,6 +67,7 @@ def settings(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize("seed", seeds(3))
 @pytest.mark.parametrize("whose", ["the leader's", "a follower's"])
+@pytest.mark.slow_except("the leader*")
 def test_diverged_state_is_replaced_and_its_agents_reconnect_elsewhere(
     seed: int, whose: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -123,12 +123,14 @@ def left_pending(seed: int) -> Iterator[tuple[History, JobRecord]]:
 
 
 @pytest.mark.parametrize("seed", sample(range(1000), in_ci=[*range(12), *FOUND_BUGS]))
+@pytest.mark.slow_except("0", "2", "3", "162", "207")
 def test_explain_promises_no_placement_that_the_planner_does_not_make(seed: int) -> None:
     for world, job in left_pending(seed):
         assert PROMISE not in explain(world.state, job.id, world.now_ms).reason
 
 
 @pytest.mark.parametrize("seed", sample(range(1000), in_ci=range(6)))
+@pytest.mark.slow_except("0")
 def test_apply_rejects_what_the_planner_leaves_pending(seed: int) -> None:
     for world, job in left_pending(seed):
         assert not check_placeholders(world.state.store)

@@ -169,6 +169,7 @@ class Cluster(SchedulerWorld):
 
 @pytest.mark.parametrize("ruled", [False, True])
 @pytest.mark.parametrize("seed", [*seeds(8), 1165])  # 1165 once found a rejected plan
+@pytest.mark.slow_combinations
 def test_preemption_causes_no_rejections_or_invariant_violations(seed: int, ruled: bool) -> None:
     cluster = Cluster(seed, ruled=ruled)
     acts = (

@@ -31,6 +31,7 @@ def scenario(tmp_path) -> str:
     return str(tmp_path / "brief.toml")
 
 
+@pytest.mark.slow
 def test_sweep_has_the_same_results_on_one_worker_and_on_two(scenario, tmp_path):
     for workers in ("1", "2"):
         options = ("--vary=duration=2s,3s", "--seeds=1", "--workers", workers, "--out", str(tmp_path / workers))
@@ -93,6 +94,7 @@ def test_parallel_runs_resume_after_a_signal(scenario, tmp_path, number):
 
 
 @pytest.mark.parametrize("command", [("run", "--runs=2"), ("search", "--trials=1")])
+@pytest.mark.slow_except("command1")
 def test_campaign_does_not_resume_with_a_changed_file(scenario, tmp_path, capsys, command):
     Path(scenario).write_text(SCENARIO + 'load.files = ["web.toml"]')
     (tmp_path / "web.toml").write_text('name = "web"\ncommand = ["sleep", "600"]')

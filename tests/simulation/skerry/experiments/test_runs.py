@@ -119,6 +119,7 @@ def test_lock_granted_to_two_clients_is_a_violation(chaos, monkeypatch):
 
 
 @pytest.mark.parametrize(("limit_ms", "verdict"), [(500, "fail"), (5000, "unknown")])
+@pytest.mark.slow_except("500-fail")
 def test_cluster_that_does_not_recover_misses_its_budget(chaos, monkeypatch, limit_ms, verdict):
     async def n3_unreachable(api, replica, path, **options):
         if replica == "n3":
@@ -132,6 +133,7 @@ def test_cluster_that_does_not_recover_misses_its_budget(chaos, monkeypatch, lim
     assert "n3 had acknowledged no write" in result["reasons"][0]
 
 
+@pytest.mark.slow
 def test_recovery_waits_for_a_lost_node_and_its_allocations(chaos):
     text = """
         duration = "6s"
@@ -230,6 +232,7 @@ def test_run_does_not_overwrite_another(chaos):
     assert [chaos("run", "", "--out", out)[0] for out in ("out", "out/seed-1", "lab")] == [2, 2, 2]
 
 
+@pytest.mark.slow
 def test_pass_with_many_faults_prints_at_most_15_lines(tmp_path, capsys):
     steps = "".join(f'[[at]]\nt = "{at_s}s"\nfor = "0.5s"\nfault = "pause"\ntarget = "leader"\n' for at_s in range(5))
     (tmp_path / "many.toml").write_text(f'name = "many"\nduration = "5s"\n{steps}')

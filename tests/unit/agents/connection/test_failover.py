@@ -111,6 +111,7 @@ class Node:
 
 @pytest.mark.parametrize("heartbeat_ms", [NORMAL_MS, SPARSE_MS])
 @pytest.mark.parametrize(("fault", "left_s_min"), [("dies", 36), ("goes silent", 24)])
+@pytest.mark.slow_combinations
 def test_node_fails_over_in_time_whenever_its_replica_fails(heartbeat_ms: int, fault: str, left_s_min: int) -> None:
     async def lease_left_s(moment: int) -> float:
         node = Node(heartbeat_ms, seed=moment)
@@ -228,6 +229,7 @@ def test_node_waits_only_once_for_each_of_two_silent_replicas(seed: int) -> None
 
 
 @pytest.mark.parametrize(("replicas", "dead"), [(3, []), (5, []), (5, ["n5:1"])])
+@pytest.mark.slow_except("3-*")
 def test_each_crash_leaves_the_other_replicas_with_equally_many_sessions(replicas: int, dead: list[str]) -> None:
     """The fullest replica crashes each time, and nothing is rebalanced in between."""
     share, nodes, down = 110, {}, list(dead)

@@ -127,6 +127,7 @@ def test_every_kind_of_loss_is_described(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(("depth", "name"), [(1500, "d"), (30, "n" * 200)], ids=["levels", "bytes"])
 @pytest.mark.parametrize(("action", "effect"), [(FLIP, "/data/wal was flipped"), (WIPE, "erased")])
+@pytest.mark.slow_combinations
 async def test_deep_tree_neither_stops_a_fault_nor_hides_a_file_from_it(
     node: Node, depth: int, name: str, action: NodeAction, effect: str
 ) -> None:

@@ -107,6 +107,7 @@ def model_allows(catalog: Catalog, direction: str, own: Endpoint, peer: Endpoint
 
 
 @pytest.mark.parametrize("seed", range(12))
+@pytest.mark.slow_except("[0-3]")
 def test_rules_match_the_catalog_after_every_change(seed: int) -> None:
     rules = Ruleset(NODE)
     table, catalog = rules.table, rules.catalog

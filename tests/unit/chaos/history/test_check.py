@@ -107,6 +107,7 @@ def register_case(seed: int, unique: bool) -> tuple[list[Span], bool]:
 
 @pytest.mark.parametrize("unique", [True, False])
 @pytest.mark.parametrize("scans", [True, False])
+@pytest.mark.slow_combinations
 def test_register_agrees_with_brute_force(unique: bool, scans: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     if not scans:  # the scans would hide a search that accepts too much
         monkeypatch.setattr(registers, "_stale_reads", lambda key: [])

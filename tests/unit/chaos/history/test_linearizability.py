@@ -16,6 +16,7 @@ SMALL = 1_500
 
 
 @pytest.mark.parametrize("kind", MODELS)
+@pytest.mark.slow_except("register")
 def test_the_search_agrees_with_trying_every_order(kind: str) -> None:
     """Use small histories, both valid and corrupted, that include calls without a response."""
     verdicts = {True: 0, False: 0}

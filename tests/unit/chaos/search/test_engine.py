@@ -177,12 +177,14 @@ def test_failure_at_a_sync_is_found_and_shrunk_to_the_first_such_sync() -> None:
 
 
 @pytest.mark.parametrize(("syncs", "wasted_max"), [({}, 0), ({"redis.0": 1}, 2), ({"redis.0": 30}, 2)])
+@pytest.mark.slow_except("syncs0-0")
 def test_search_wastes_few_trials_on_syncs_that_do_not_come(syncs: dict[str, int], wasted_max: int) -> None:
     state = search_syncs(syncs, lambda _: {"verdict": "unknown", "reasons": ("never began",), "injected": ()})
     assert state.trials - state.passed <= wasted_max
 
 
 @pytest.mark.parametrize("seed", [0, 1, 2])
+@pytest.mark.slow_except("0")
 def test_each_tenth_of_the_run_and_of_its_syncs_gets_faults(seed: int) -> None:
     counts: list[int] = []
     state = search_syncs({"redis.0": 1000}, lambda number: counts.append(number) or PASSED, trials=200, seed=seed)

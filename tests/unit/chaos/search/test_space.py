@@ -36,6 +36,7 @@ def parts(step: Step) -> set[str]:
 
 @pytest.mark.parametrize(("scenario", "backend"), [*((NODES, name) for name in BACKENDS), (REDIS, "proxy")])
 @pytest.mark.parametrize("faults_max", [1, slow(4)])
+@pytest.mark.slow_combinations
 def test_schedules_and_their_simplifications_are_valid_scenarios(scenario, backend, faults_max):
     drawn = schedules(scenario, Limits(faults_max=faults_max), backend)
     duration = Space(scenario, Limits(), backend).duration_of(drawn[0])
@@ -71,6 +72,7 @@ def test_every_fault_can_be_requested(kind):
     ("scenario", "target", "expected"),
     [(NODES, "replica:n2", "replica:2"), (NODES, "agent:3", "agent:3"), (REDIS, "job:redis/primary", None)],
 )
+@pytest.mark.slow_except("scenario0-replica:n2-replica:2")
 def test_every_fault_acts_on_the_only_target(scenario, target, expected):
     for schedule in schedules(scenario, Limits(targets=(target,)), "sim" if scenario is NODES else "proxy"):
         for step in schedule:

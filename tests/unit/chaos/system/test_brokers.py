@@ -70,6 +70,7 @@ def test_consumer_whose_acks_mostly_fail_has_not_recovered(run):
     [lambda key, message: message % 2, lambda key, message: int(key == "k3"), lambda key, message: 0],
     ids=["prefetch", "partitions", "single-active"],
 )
+@pytest.mark.slow_except("prefetch")
 def test_broker_that_assigns_messages_to_consumers_passes(run, owner):
     result = run(Assigning(owner), ACKED, KILL)
     assert result.verdict == "pass", result.reasons
@@ -94,6 +95,7 @@ def routed_by_member(route):
 
 
 @pytest.mark.parametrize("fault_at", ["1ms", "100ms"])
+@pytest.mark.slow_except("1ms")
 def test_consumer_that_loses_one_key_has_not_recovered(run, fault_at):
     cluster = routed_by_member(lambda *call: "void" if cluster.is_healed and call == (1, "pop", "k2") else call[2])
     result = run(cluster, ACKED, KILL.replace("100ms", fault_at))

@@ -72,6 +72,7 @@ class Script:
     ("ending", "verdict"),
     [([HEAL, PASSED], "pass"), ([PASSED], "pass"), ([FAILED], "fail"), ([], "unknown"), ([{"do": "?"}], "unknown")],
 )
+@pytest.mark.slow_combinations("verdict")
 def test_verdict_follows_the_test_and_no_fault_is_left(run, ending, verdict):
     result = run(Cluster(), driver=Script(KILL, *ending))
     assert (result.verdict, result.injected) == (verdict, {"test_1": "kill c1/db.1"})
@@ -146,6 +147,7 @@ def test_members_are_selected_by_selector_or_address_and_only_in_the_system(run)
     assert values == [["job:db/0", "job:db/1"], ["job:db/1"], None, None]
 
 
+@pytest.mark.slow
 def test_crash_does_not_end_a_run_whose_tests_still_need_the_system(run):
     cluster, driver = Cluster(), Script(KILL, HEAL, *[{"do": "select", "selector": "job:db"}] * 100, PASSED)
     cluster.crash_after_heal(0.1)

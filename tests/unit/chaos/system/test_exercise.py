@@ -94,6 +94,7 @@ def test_shard_that_stays_read_only_has_not_recovered(run):
 
 @pytest.mark.parametrize("ignoring", ["append", "all", "poll", "append all", "append all poll"])
 @pytest.mark.parametrize("replacement", ["k0", None])
+@pytest.mark.slow_combinations
 def test_client_with_only_one_key_is_not_accused(run, ignoring, replacement):
     cluster = Keyed(lambda operation, key: replacement if operation in ignoring and key != "k0" else key)
     result = run(cluster, LOG, KILL)
@@ -112,6 +113,7 @@ def test_member_that_never_served_a_key_is_not_accused(run, table):
 
 @pytest.mark.parametrize("refusal", [REFUSED, UNKNOWN], ids=["fail", "info"])
 @pytest.mark.parametrize(("store", "table"), [(Keyed, SET), (Keyed, LOG), (Broker, ACKED)], ids=["set", "log", "queue"])
+@pytest.mark.slow_combinations
 def test_failover_may_split_the_keys_between_members(run, store, table, refusal):
     class Split(store):
         async def run(self, allocation, command, env=None, **options):

@@ -195,6 +195,7 @@ def test_exit_during_a_command_is_a_crash_unless_the_step_announces_it(run, code
     [({"removes": "job:db/0"}, "pass"), ({"exits": "job:db/0"}, "fail"), ({"removes": "job:db"}, "unknown")],
 )
 @pytest.mark.parametrize("table", [REGISTER, LOG])
+@pytest.mark.slow_combinations
 def test_only_a_removed_member_need_not_recover(run, table, fields, verdict):
     cluster = AdminCluster(lambda allocation, _: REFUSED if cluster.started and allocation == IDS[0] else None)
     assert run(cluster, table, command_step("remove 0 0", **fields)).verdict == verdict
@@ -347,6 +348,7 @@ def test_history_has_a_limit(run, monkeypatch):
 
 
 @pytest.mark.parametrize("table", [SET, LOG])
+@pytest.mark.slow_except("*set*")
 def test_lost_writes_are_not_availability(run, tmp_path, table, without_early_end):
     without_early_end()  # the log's gap is a violation long before the final reads
     cluster = after_heal("append", EMPTY, until_s=2)
@@ -363,6 +365,7 @@ def test_lost_writes_are_not_availability(run, tmp_path, table, without_early_en
 @pytest.mark.parametrize(
     ("duration", "budget_ms", "verdict"), [("3s", 1000, "fail"), ("400ms", 1000, "unknown"), ("400ms", 5000, "pass")]
 )
+@pytest.mark.slow_except("3s-1000-fail")
 def test_recovery_time_is_that_of_the_slowest_member(run, tmp_path, duration, budget_ms, verdict):
     cluster = after_heal("append", REFUSED, IDS[1:], until_s=2)
     result = run(cluster, SET, f"{KILL}[expect.budget]\nclient_recovery_ms = {budget_ms}", duration=duration)
@@ -574,12 +577,14 @@ def test_fault_must_overlap_an_operation_or_stop_a_working_client(run, per, reas
         (REGISTER, "ready", REFUSED, IDS),
     ],
 )
+@pytest.mark.slow_except("*-all-result0-allocations0", "*eady-result5-allocations5")
 def test_system_may_use_its_whole_timeout(run, table, operation, result, allocations):
     assert run(after_heal(operation, result, allocations, until_s=4.5), table, KILL).reasons == ()
 
 
 @pytest.mark.parametrize("refusal", [REFUSED, Completed(1, b"", b"standby"), "hang"])
 @pytest.mark.parametrize("table", [REGISTER, LOG])
+@pytest.mark.slow_combinations
 def test_standby_may_refuse_everything_and_change_places(run, table, refusal):
     cluster = Cluster()
     cluster.hook = lambda id, operation: refusal if operation != "ready" and id != IDS[cluster.is_healed] else None
@@ -647,6 +652,7 @@ CAUSED = "\n\nThe above exception was the direct cause of the following exceptio
         ("restarted", "", "held", "its agent was interrupted"),
     ],
 )
+@pytest.mark.slow_combinations("kernel", "status")
 def test_crash_of_a_child_is_judged_by_the_kernel_and_then_by_the_log(run, kernel, logged, status, text):
     def crash():
         log_lines(cluster, logged)
@@ -732,6 +738,7 @@ def test_failed_recovery_names_the_files_that_the_power_cut_damaged(run):
         ("power", "db/0", 6, "bad checksum", "fail"),
     ],
 )
+@pytest.mark.slow_combinations("fault", "signal", "verdict")
 def test_only_a_deliberate_exit_on_a_damaged_volume_is_no_crash(run, fault, target, signal, logged, verdict):
     cluster = ClusterWithDisks()
     cluster.on_heal = partial(log_and_exit, cluster, logged, signal)
@@ -748,6 +755,7 @@ def test_only_a_deliberate_exit_on_a_damaged_volume_is_no_crash(run, fault, targ
         ("full-disk", "No space left on device", False, "violated"),
     ],
 )
+@pytest.mark.slow_combinations("status")
 def test_member_that_waits_for_a_repair_is_not_accused(run, fault, logged, stays_up, status):
     def refuse_the_files():
         log_and_exit(cluster, logged, signal=6)
@@ -818,6 +826,7 @@ def test_run_is_refused_if_a_node_may_discard_an_empty_dir(run, tmp_path):
         (NoteCode.SYNC_GATE_DIED, 0, 0, 6, "", "unknown"),
     ],
 )
+@pytest.mark.slow_combinations("verdict")
 def test_failing_disk_excuses_only_an_exit_on_its_own_error(run, note, member, ago_s, signal, logged, verdict):
     def exit_after_the_note():
         for code in (NoteCode.SYNCS_INTERCEPTED, note):
@@ -1047,6 +1056,7 @@ def test_primary_may_move_before_the_first_fault(run, table):
 
 @pytest.mark.parametrize("fault", ["", KILL])
 @pytest.mark.parametrize(("table", "operation"), [(REGISTER, "read"), (LOG, "poll")])
+@pytest.mark.slow_combinations
 def test_member_that_stops_serving_without_a_fault_is_no_standby(run, table, operation, fault):
     cluster = Cluster(lambda *call: REFUSED if call == (IDS[1], operation) and now_s() > 0.06 else None)
     assert "converged" in run(cluster, table, fault.replace("100ms", "500ms"), duration="700ms").failed
@@ -1112,6 +1122,7 @@ def test_fault_explains_only_the_exit_that_it_causes(run, fault, reason, signal,
         (143, 'Exception in thread "worker" java.lang.InterruptedException', 0, "pass"),
     ],
 )
+@pytest.mark.slow_combinations("verdict")
 def test_panic_during_a_graceful_restart_is_a_crash(run, code, text, logged_s, verdict):
     def exit_with_a_message():
         cluster.log = [{"stream": "stderr", "text": line, "t": 1000 + now_s() + logged_s} for line in text.splitlines()]
@@ -1178,6 +1189,7 @@ def test_member_in_a_slow_crash_loop_has_not_recovered(run, monkeypatch, crashes
 @pytest.mark.parametrize(("until_s", "failed"), [(4.5, ()), (1000, ("recovered",))])
 @pytest.mark.parametrize("refusal", [REFUSED, "hang"])
 @pytest.mark.parametrize(("table", "operation"), [(SET, "append"), (REGISTER, "write")])
+@pytest.mark.slow_combinations
 def test_as_many_members_must_accept_writes_as_before(run, table, operation, refusal, until_s, failed):
     assert run(after_heal(operation, refusal, IDS[1:], until_s), table, KILL).failed == failed
 
@@ -1468,6 +1480,7 @@ OPERATIONS = [
     [(0, 0.8, "violated"), pytest.param(0, 0.55, "violated", marks=pytest.mark.slow), (0.4, 0.4, "held")],
 )
 @pytest.mark.parametrize(("table", "operation"), OPERATIONS, ids=[operation for _, operation in OPERATIONS])
+@pytest.mark.slow_combinations
 def test_operation_must_succeed_about_as_often_as_before(run, table, operation, before, after, status):
     def refuse_some(*call):
         share = after if cluster.is_healed else before
@@ -1478,6 +1491,7 @@ def test_operation_must_succeed_about_as_often_as_before(run, table, operation, 
     assert claim.status == status, claim.summary
 
 
+@pytest.mark.slow
 def test_system_that_works_only_in_bursts_has_not_recovered(run):
     cluster = Cluster(lambda _, f: REFUSED if f == "append" and cluster.is_healed and now_s() % 0.6 < 0.4 else None)
     assert run(cluster, SET, KILL, duration="2s").failed == ("recovered",)
@@ -1513,6 +1527,7 @@ def test_member_that_serves_no_read_neither_recovers_nor_converges(run):
         ("no", "recovery failed {} times", 1000, 0.85, "fail"),
     ],
 )
+@pytest.mark.slow_combinations
 def test_only_progress_extends_the_recovery(run, operation, response, logged, until_s, stall, verdict):
     def refuse(_, called):
         if called != operation or not cluster.is_healed or now_s() > until_s:
@@ -1528,6 +1543,7 @@ def test_only_progress_extends_the_recovery(run, operation, response, logged, un
 @pytest.mark.parametrize(
     ("limit", "stops_s", "verdict"), [("4s", 1000, "unknown"), ("90s", 1000, "pass"), ("9s", 2, "fail")]
 )
+@pytest.mark.slow_combinations
 def test_system_that_is_still_converging_at_its_limit_is_undecided(run, members, limit, stops_s, verdict):
     def lag(member, operation):
         visible = cluster.entries[: int(4 * min(now_s(), stops_s))]
@@ -1585,6 +1601,7 @@ def test_lease_that_ends_early_fails(run):
         (CUSTOM, "echo", IDS, Completed(0, b"[" * 99 + b"]" * 99, b""), ()),
     ],
 )
+@pytest.mark.slow_except("*-acquire-*", "*-echo-*")
 def test_generated_operation_that_stays_broken_cannot_pass(run, table, operation, members, outcome, failed):
     cluster = Services(
         lambda member, f: outcome if cluster.is_healed and f == operation and member in members else None
@@ -1718,6 +1735,7 @@ def test_consumer_error_on_an_empty_queue_is_not_a_violation(run):
     ],
     ids=["keys", "ignored", "ignored-by-enqueue", "ignored-by-dequeue", "only-k0-exists"],
 )
+@pytest.mark.slow_except("keys", "only-k0-exists")
 def test_queue_with_ack_passes_despite_lost_responses(run, tmp_path, route, has_several_keys):
     result = run(Broker(once("ack", REFUSED, after=15), route), ACKED, KILL)
     assert result.verdict == "pass", result.reasons
@@ -1733,6 +1751,7 @@ def test_queue_with_ack_passes_despite_lost_responses(run, tmp_path, route, has_
         ("pop", None, "converged"),
     ],
 )
+@pytest.mark.slow_except("append-nowhere-message-delivery", "pop-None-converged")
 def test_queue_with_one_broken_key_fails(run, operation, queue, claim):
     cluster = Broker(route=lambda f, key: queue if cluster.is_healed and (f, key) == (operation, "k2") else key)
     assert claim in run(cluster, ACKED, KILL).failed
@@ -1760,12 +1779,14 @@ def test_queue_may_fail_over_to_a_member_that_refused_before(run, refusal):
 
 
 @pytest.mark.parametrize("refusal", [REFUSED, UNKNOWN])
+@pytest.mark.slow_except("refusal0")
 def test_queue_that_always_refuses_some_requests_passes(run, refusal):
     rng = Random(1)
     result = run(Broker(lambda _, f: refusal if f in ("append", "pop") and rng.random() < 0.25 else None), ACKED, KILL)
     assert result.verdict == "pass", result.reasons
 
 
+@pytest.mark.slow
 def test_consumer_whose_acks_keep_failing_has_not_recovered(run):
     cluster = Broker(lambda member, f: REFUSED if cluster.is_healed and (member, f) == (IDS[1], "ack") else None)
     assert "recovered" in run(cluster, ACKED, KILL).failed
@@ -1887,6 +1908,7 @@ def test_crash_evidence_omits_blank_lines(run):
 @pytest.mark.parametrize(
     ("behaviour", "violated"), [("correct", []), ("lags", []), ("loses", ["isolation"]), ("read-only", ["recovered"])]
 )
+@pytest.mark.slow_except("correct-violated0", "read-only-violated3")
 def test_transactions_may_abort_but_must_last_and_work_again(run, monkeypatch, behaviour, violated):
     cluster, lists, rng = Cluster(), defaultdict(list), Random(0)
 

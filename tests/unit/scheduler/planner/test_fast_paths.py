@@ -142,6 +142,7 @@ def count_calls(work: Callable[[], object]) -> int:
 
 
 @pytest.mark.parametrize("kind", ["gang", "spread", "anti-affinity", "preference"])
+@pytest.mark.slow_except("gang", "preference")
 def test_cost_of_a_job_does_not_grow_with_unrelated_rules(kind: str) -> None:
     def calls_beside(others: int) -> int:
         cluster = Cluster()

@@ -68,6 +68,7 @@ def lines_per_replacement(replicas: int, spare_millicores: int) -> float:
 
 
 @pytest.mark.parametrize("spare_millicores", [0, 4000], ids=["full", "roomy"])
+@pytest.mark.slow_except("full")
 def test_work_per_replacement_does_not_grow_with_the_holds(spare_millicores: int) -> None:
     assert lines_per_replacement(400, spare_millicores) < 1.3 * lines_per_replacement(80, spare_millicores)
 

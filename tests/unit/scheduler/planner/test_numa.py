@@ -277,6 +277,7 @@ def test_update_keeps_a_copy_whose_memory_was_not_bound_and_cannot_be(
 
 @pytest.mark.parametrize("memory_mib", [(), (150, 200, 100)])
 @pytest.mark.parametrize("seed", seeds(150, in_ci=3))
+@pytest.mark.slow_combinations
 def test_random_jobs_are_aligned_and_none_that_fits_stays_pending(seed: int, memory_mib: tuple[int, ...]) -> None:
     rng, world = Random(seed), SchedulerWorld()
     for node in ("a1", "a2"):

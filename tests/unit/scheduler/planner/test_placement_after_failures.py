@@ -114,6 +114,7 @@ def test_retry_returns_to_its_node_if_no_other_will_have_capacity() -> None:
 
 
 @pytest.mark.parametrize(("jobs", "replicas"), [(1, 24), (24, 1)])
+@pytest.mark.slow_except("1-24")
 def test_broken_node_does_not_use_up_retries_and_recovers_in_time(jobs: int, replicas: int) -> None:
     cluster = Cluster(3, on_a1)
     for number in range(jobs):
@@ -155,6 +156,7 @@ def running_gang(nodes: int = 3, **changes: Any) -> Cluster:
 @pytest.mark.parametrize(
     "need", [{"cpu_millicores": 1000}, {"ports": (80,)}, {"gpu_thousandths": 1000}, {"rules": APART}]
 )
+@pytest.mark.slow_except("need0", "need3")
 def test_gang_member_keeps_its_capacity_through_long_backoffs(need: dict[str, Any]) -> None:
     cluster = running_gang(**{"cpu_millicores": 100, **need})
     cluster.submit(job("filler", **need))

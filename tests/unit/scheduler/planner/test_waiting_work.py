@@ -304,6 +304,7 @@ def test_least_supplied_is_the_minimum_over_all_orders() -> None:
 
 
 @pytest.mark.parametrize("seed", seeds(300, in_ci=8))
+@pytest.mark.slow_except("[0-2]")
 def test_random_queue_settles_with_nothing_left_that_fits(seed: int) -> None:
     rng, nodes = Random(seed), ["a1", "a2", "a3"]
     world = Cluster(*nodes)
@@ -462,6 +463,7 @@ def beside_a_nomination(device: str, **fields: Any) -> Cluster:
 @pytest.mark.parametrize("device", FOUR_DEVICES)
 @pytest.mark.parametrize("fields", [{}, {"gang": True, "replicas": 2}])
 @pytest.mark.parametrize("memory_mib", [64, 128])
+@pytest.mark.slow_combinations
 def test_replacement_does_not_wait_for_another_victim(device: str, fields: dict[str, Any], memory_mib: int) -> None:
     world = beside_a_nomination(device, **fields)
     updated = with_devices("web", device, command=("/bin/false",), memory_bytes=memory_mib * MIB, **fields)

@@ -75,6 +75,7 @@ def test_cut_off_node_among_100_reaches_a_service_that_it_never_used() -> None:
 
 
 @pytest.mark.parametrize(("nodes", "is_partial"), [(124, False), (125, True)])
+@pytest.mark.slow_except("124-False")
 def test_churn_leaves_a_small_cluster_its_whole_catalog(
     nodes: int, is_partial: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:

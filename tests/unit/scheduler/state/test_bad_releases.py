@@ -164,6 +164,7 @@ EVENTS = [crash, reboot, lose_node, evict, fail_probes]
     [({}, 2), ({"strategy": SURGE}, 3), ({"gang": True}, 2), ({"podManagementPolicy": "OrderedReady"}, 2)],
     ids=["rolling", "surge", "gang", "ordered"],
 )
+@pytest.mark.slow_combinations
 def test_good_copies_return_with_their_revision(
     event: Callable[[Cluster], None], release: str, fields: dict[str, Any], floor: int
 ) -> None:
@@ -183,6 +184,7 @@ def test_good_copies_return_with_their_revision(
 
 @pytest.mark.parametrize("event", [crash, reboot, evict, fail_probes])
 @pytest.mark.parametrize("release", ["bad", "2"], ids=["never-ready", "no-node"])
+@pytest.mark.slow_combinations
 def test_system_job_keeps_its_good_copies(event: Callable[[Cluster], None], release: str) -> None:
     cluster = Cluster(**SYSTEM)
     cluster.release(release, **({"nodeSelector": {"rol": "edge"}} if release == "2" else {}))
@@ -201,6 +203,7 @@ def test_system_job_without_a_node_is_rolled_back() -> None:
 
 @pytest.mark.parametrize("groups", [[["a1"], ["a2"], ["a3"]], [["a1", "a2", "a3"]]], ids=["in-turn", "at-once"])
 @pytest.mark.parametrize("mistake", [{"nodeSelector": {"rol": "edge"}}, {"tolerations": []}])
+@pytest.mark.slow_combinations
 def test_system_job_returns_to_drained_nodes_while_its_release_fits_none(
     mistake: dict[str, Any], groups: list[list[str]]
 ) -> None:
@@ -357,6 +360,7 @@ def http(number: int) -> dict[str, Any]:
 
 @pytest.mark.parametrize("change", [http(8081), {"ports": []}, {"labels": {"app": "wbe"}}])
 @pytest.mark.parametrize("strategy", [SURGE, ON_DELETE])
+@pytest.mark.slow_combinations
 def test_old_copies_keep_their_traffic(strategy: dict[str, Any], change: dict[str, Any]) -> None:
     def targets() -> list[int]:
         feed.refresh()
@@ -474,6 +478,7 @@ def test_old_surge_allocation_that_stands_in_for_a_broken_replica_keeps_its_revi
 
 @pytest.mark.parametrize("replicas", [0, 1])
 @pytest.mark.parametrize(("release", "canary"), [("bad", 0), ("2", 1)])
+@pytest.mark.slow_combinations
 def test_scaling_down_and_up_does_not_release_a_revision(replicas: int, release: str, canary: int) -> None:
     cluster = Cluster(strategy=ONE_AT_A_TIME | {"canary": canary})
     cluster.release(release)
@@ -638,6 +643,7 @@ OBSTACLES: dict[str, tuple[Callable[[Cluster], object], Callable[[Cluster], obje
 @pytest.mark.parametrize("obstacle", OBSTACLES)
 @pytest.mark.parametrize("request_cpu", ["3", "3500m"])
 @pytest.mark.parametrize("lasts_s", [DEADLINE_S - 2, 3 * DEADLINE_S])
+@pytest.mark.slow_combinations
 def test_stall_that_is_not_the_revisions_fault_is_not_rolled_back(
     obstacle: str, request_cpu: str, lasts_s: int
 ) -> None:

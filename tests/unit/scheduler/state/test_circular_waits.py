@@ -54,6 +54,7 @@ def running(world: Cluster) -> list[str]:
 
 @pytest.mark.parametrize("queued", QUEUED)
 @pytest.mark.parametrize("kind", sample(COUNTED_KINDS, COUNTED_KINDS, in_gate=("batch", "parallelism", "recreate")))
+@pytest.mark.slow_combinations
 def test_job_that_waits_for_held_quota_claims_no_node(kind: str, queued: str) -> None:
     for cpu, steps in product((300, 450), ("lose update remove", "lose remove update", "update drain")):
         world = two_nodes(spec(cpu=300, **KINDS[kind]), QUEUED[queued], quota=900)

@@ -41,6 +41,7 @@ def shaped(name: str, shape: str, total_cpu: int, *, is_updated: bool) -> Resolv
 
 @pytest.mark.parametrize("scarce", ["capacity", "quota", "both"])
 @pytest.mark.parametrize(("one", "two"), list(product(SHAPES, SHAPES)))
+@pytest.mark.slow_combinations
 def test_neither_of_two_growing_jobs_goes_down(one: str, two: str, scarce: str) -> None:
     before = shaped("one", one, 450, is_updated=False), shaped("two", two, 450, is_updated=False)
     world = Cluster(*before, cpu=8000 if scarce == "quota" else 1000)

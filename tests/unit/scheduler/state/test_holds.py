@@ -91,6 +91,7 @@ def fill(world: SchedulerWorld, rng: Random, resource: str) -> set[str]:
 
 @pytest.mark.parametrize("resource", CODES)
 @pytest.mark.parametrize("kind", [*KINDS, None])
+@pytest.mark.slow_combinations
 def test_holder_still_fits_after_others_have_filled_the_node(kind: HoldKind | None, resource: str) -> None:
     displaced = 0
     for seed in range(4):
@@ -107,6 +108,7 @@ def test_holder_still_fits_after_others_have_filled_the_node(kind: HoldKind | No
 
 @pytest.mark.parametrize("resource", CODES)
 @pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.slow_combinations
 def test_release_wakes_a_job_that_the_hold_kept_pending(kind: HoldKind, resource: str) -> None:
     world = cluster(Random(0), "a1")
     holder = submit(world, needing(Random(0), "holder", resource, estimate_ms=MINUTE_MS))
@@ -156,6 +158,7 @@ def plan_for(world: SchedulerWorld, probe: JobRecord) -> tuple[Placement, ...]:
 
 
 @pytest.mark.parametrize("seed", seeds(500, in_ci=40))
+@pytest.mark.slow_except("?")
 def test_planner_places_exactly_what_is_available(seed: int) -> None:
     world, probe = random_holds(Random(seed), 4, replicas=30)
     store, available = world.state.store, Counter[str]()
@@ -176,6 +179,7 @@ def test_planner_places_exactly_what_is_available(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", sample(range(500), in_ci=[*range(30), 62, 102, 196, 398]))
+@pytest.mark.slow_except("?", "62", "102", "196", "398")
 def test_no_plan_is_rejected_forever_with_preemption_and_gangs(seed: int) -> None:
     rng = Random(seed)
     changes = {"preemption": "PreemptLowerPriority", "gang": rng.random() < 0.5, "replicas": rng.randint(1, 4)}

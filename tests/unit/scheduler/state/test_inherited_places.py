@@ -38,6 +38,7 @@ from tests.support.scheduler.snapshots import restored
 
 @pytest.mark.parametrize(("cpu", "scarce"), [(600, "capacity"), (600, "quota"), (700, "capacity"), (700, "quota")])
 @pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.slow_combinations
 def test_waiting_job_gets_nothing_from_an_update(kind: str, cpu: int, scarce: str) -> None:
     limits = {"cpu": 8000, "quota": 1400} if scarce == "quota" else {}
     world = two_nodes(spec(**KINDS[kind]), spec("queued"), **limits)
@@ -192,6 +193,7 @@ def test_places_beyond_the_limit_are_added_up_by_node(monkeypatch: pytest.Monkey
 
 
 @pytest.mark.parametrize("seed", seeds(200, in_ci=2))
+@pytest.mark.slow_except("0")
 def test_planner_and_apply_agree_through_random_updates_and_no_hold_is_left(seed: int) -> None:
     rng, world = Random(seed), Cluster(gpus=Gpus(2, "t4"))
     world.register("a2", cpu=1000, gpus=Gpus(2, "t4"))
@@ -281,6 +283,7 @@ RESHAPED: dict[str, dict[str, Any]] = {
 @pytest.mark.parametrize("scarce", ["capacity", "quota"])
 @pytest.mark.parametrize(("before", "after"), [(6, 2), (2, 6), (4, 6), (6, 4)])
 @pytest.mark.parametrize("kind", RESHAPED)
+@pytest.mark.slow_combinations
 def test_update_of_count_and_size_inherits_what_the_job_held(kind: str, before: int, after: int, scarce: str) -> None:
     limits = {"cpu": 8000, "quota": 1800} if scarce == "quota" else {}
     world = two_nodes(spec(cpu=1800 // before, replicas=before, **RESHAPED[kind]), spec("queued", 150), **limits)
@@ -488,6 +491,7 @@ def shaped(kind: str, count: int, release: int) -> ResolvedJob:
 @pytest.mark.parametrize("order", ["update", "lose update", "update lose", "lose update remove"])
 @pytest.mark.parametrize(("before", "after"), [(3, 1), (1, 3), (3, 2), (2, 3)])
 @pytest.mark.parametrize("kind", sample(COUNTED_KINDS, COUNTED_KINDS, in_gate=("recreate", "surge", "canary")))
+@pytest.mark.slow_combinations
 def test_job_that_changes_shape_inherits_the_quota_of_its_lost_attempts(
     kind: str, before: int, after: int, order: str
 ) -> None:

@@ -79,6 +79,7 @@ def world_of(state: FSM) -> SchedulerWorld:
      {"priority": 5}],
     ids=["recreate", "rolling", "scale-down", "scale-up", "priority"],
 )  # fmt: skip
+@pytest.mark.slow_combinations
 def test_changing_a_large_job_is_cheap(states: dict[str, FSM], state: str, change: dict[str, Any]) -> None:
     world = world_of(states[state])
     kind = "service" if state == "running" else "batch"
@@ -129,6 +130,7 @@ def test_rollout_batch_ends_at_a_large_job(states: dict[str, FSM], monkeypatch: 
 
 
 @pytest.mark.parametrize("seed", seeds(12, in_ci=3))
+@pytest.mark.slow_except("0")
 def test_array_code_agrees_with_the_scalar_rules(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(store_module, "BULK_MIN", 1)
     rng, world = Random(seed), SchedulerWorld("a1", "a2", "a3")

@@ -59,6 +59,7 @@ def test_job_is_listed_only_while_something_refers_to_it() -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
+@pytest.mark.slow_except("0")
 def test_incrementally_updated_catalog_equals_a_rebuilt_one(seed: int) -> None:
     rng, world = Random(seed), started(*((name, {}) for name in "abc"))
     feed = CatalogFeed(world.state, name_all_jobs=False)

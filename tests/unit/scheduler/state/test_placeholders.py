@@ -42,6 +42,7 @@ def contested(**fields: Any) -> Cluster:
 @pytest.mark.parametrize("end", [BAD, NODE_FAULT])
 @pytest.mark.parametrize("spec", [database(), job("db", cpu_millicores=600)])
 @pytest.mark.parametrize("long_queue_jobs", [0, 512])
+@pytest.mark.slow_combinations
 def test_capacity_is_held_through_a_crash_loop_and_snapshots(spec, end, long_queue_jobs, monkeypatch) -> None:
     monkeypatch.setattr("scheduler.planner.blocked.LONG_QUEUE_JOBS", long_queue_jobs)
     world = Cluster(spec, job("web", cpu_millicores=600))
@@ -240,6 +241,7 @@ def test_checker_notices_when_held_capacity_is_taken(mutations: tuple[str, ...])
 
 
 @pytest.mark.parametrize("seed", seeds(150, in_ci=4))
+@pytest.mark.slow_except("[01]")
 def test_planner_and_apply_agree_and_holders_never_wait_for_each_other(seed: int) -> None:
     rng, world = Random(seed), Cluster(gpus=Gpus(2, "t4"))
     world.register("a2", cpu=1000, gpus=Gpus(2, "t4"))

@@ -128,6 +128,7 @@ def release_broken(cluster: RolloutWorld, count: int) -> None:
 
 @pytest.mark.parametrize("count", [2, REVISIONS_KEPT + 3])
 @pytest.mark.parametrize("good", ["1", "2"])
+@pytest.mark.slow_combinations
 def test_auto_rollback_returns_to_the_newest_stable_revision(count: int, good: str) -> None:
     cluster = deployed()
     cluster.submit(web(good))

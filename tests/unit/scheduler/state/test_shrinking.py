@@ -221,6 +221,7 @@ class Traced(RolloutWorld, TracedWorld):
 
 
 @pytest.mark.parametrize("seed", seeds(12, in_ci=4))
+@pytest.mark.slow_except("[01]")
 def test_any_sequence_of_changes_ends_with_the_right_count(seed: int) -> None:
     rng, world = Random(seed), Traced("a1", "a2")
     limits = {"ready_ms": 0, "surge_max": seed % 2, "unavailable_max": 1 - seed % 2}

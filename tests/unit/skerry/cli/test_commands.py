@@ -633,6 +633,7 @@ def test_a_job_file_may_come_from_standard_input(text: str, monkeypatch: pytest.
 
 
 @pytest.mark.parametrize("command", ["replica", "agent"])
+@pytest.mark.slow_except("replica")
 def test_daemon_applies_its_log_settings(command: str, tmp_path: Path) -> None:
     arguments = [command, "--id", "n1", "--dir", str(tmp_path / "n1"), "--set", "log.format=json"]
     ran = subprocess.run([sys.executable, "-m", "skerry", *arguments], capture_output=True, text=True)
@@ -644,6 +645,7 @@ def test_daemon_applies_its_log_settings(command: str, tmp_path: Path) -> None:
     ("command", "ends_in"),
     [("replica", "scheduler.server.main.main_replica"), ("chaos proxy", "chaos.backends.proxy.server.main_proxy")],
 )
+@pytest.mark.slow_except("replica-scheduler.server.main.main_replica")
 def test_servers_raise_the_open_file_limit(command: str, ends_in: str) -> None:
     code = f"""
 import resource, sys

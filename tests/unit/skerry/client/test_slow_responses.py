@@ -111,6 +111,7 @@ def test_slow_final_refusal_arrives_and_no_copy_of_the_request_can_take_effect_l
 @pytest.mark.parametrize("call", CALLS)
 @pytest.mark.parametrize("delay_s", [LEADERLESS_S, READ_S, WAIT_S_MAX])
 @pytest.mark.parametrize("count", [3, 5])
+@pytest.mark.slow_combinations
 def test_slow_refusal_of_every_replica_is_not_an_unknown_outcome(count: int, delay_s: float, call: str) -> None:
     error, _ = outcome([after(delay_s, refuses)] * count, CALLS[call])
     assert (error.code, error.outcome) == ("no-quorum", "not-done")

@@ -143,6 +143,7 @@ def test_three_way_split_keeps_processes_and_the_later_edit_wins(tmp_path: Path)
 
 
 @pytest.mark.parametrize(("plan", "reached"), [(RESTART, "restart-during-split"), (SECOND_SPLIT, "split-during-merge")])
+@pytest.mark.slow_except("plan0-restart-during-split")
 def test_interrupted_fork_is_merged_once(plan: Plan, reached: str, tmp_path: Path) -> None:
     trace = run(plan, tmp_path, reached)
     assert (decisions(trace, "web"), processes(trace, "web")) == ([("submit", "applied")], (1, 1))

@@ -27,6 +27,7 @@ def violated(failure: Impairment | SharedStall, *breaks: str) -> dict[str, str]:
 @pytest.mark.parametrize(
     "failure", [HUNG_FOLLOWER, CUT_BETWEEN_FOLLOWERS, Impairment("revert-disk", 1), STALL], ids=lambda case: case.fault
 )
+@pytest.mark.slow_except("hung-disk", "cut")
 def test_cluster_keeps_serving(failure):
     assert violated(failure) == {}
 
@@ -48,6 +49,7 @@ def test_cluster_keeps_serving_whichever_replica_is_half_broken(fault, replica):
         ("own-stall-blamed-on-peers", STALL),
     ],
 )
+@pytest.mark.slow_except("stuck-*", "own-stall-*", "sessions-*")
 def test_mutation_is_caught_by_its_oracle(name, failure):
     assert list(violated(failure, name)) == [MUTATIONS[name].checker]
 

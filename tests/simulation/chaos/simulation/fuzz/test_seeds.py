@@ -128,6 +128,7 @@ def test_trace_of_a_short_plan_does_not_depend_on_the_process():
     assert b"" not in digests
 
 
+@pytest.mark.slow
 def test_a_seeds_trace_can_be_written_and_checked_by_itself(tmp_path):
     with runner(out=tmp_path) as run:
         result = run(draw_plan(BUSY, "direct"), True)

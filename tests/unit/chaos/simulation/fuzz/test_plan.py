@@ -17,8 +17,9 @@ from chaos.simulation.fuzz.splits import has_available_jobs
 from chaos.simulation.fuzz.workloads.generator import TEAM, job_names, qualified_name
 from chaos.simulation.profile import draw_profile
 from scheduler.jobspec.resolve import resolve_object
+from tests.support.budget import SOAK
 
-SEEDS = range(400)
+SEEDS = range(400 if SOAK else 150)
 
 
 @pytest.fixture(scope="module")

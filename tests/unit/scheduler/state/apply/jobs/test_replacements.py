@@ -77,6 +77,7 @@ OBSTACLES: dict[str, tuple[Callable[[Cluster], object], Callable[[Cluster], obje
 
 @pytest.mark.parametrize("remedy", OBSTACLES)
 @pytest.mark.parametrize("kind", [kind for kind in SERVICES if kind != "surge"])
+@pytest.mark.slow_combinations
 def test_restart_waits_until_the_replacement_has_a_place(kind: str, remedy: str) -> None:
     world = Cluster(spec("neighbour", 300), spec(cpu=300, **KINDS[kind]))
     finish(world)
@@ -104,6 +105,7 @@ def test_restart_waits_until_the_replacement_has_a_place(kind: str, remedy: str)
         (affinity("podAffinity", "missing"), "skerry/job"),
     ],
 )
+@pytest.mark.slow_combinations
 def test_update_waits_also_through_a_crash_and_a_reboot(
     strategy: dict[str, Any], change: dict[str, Any], remedy: str
 ) -> None:
@@ -341,6 +343,7 @@ def test_revision_without_places_is_rolled_back_although_its_budget_is_spent() -
 
 @pytest.mark.parametrize("kind", SERVICES)
 @pytest.mark.parametrize("scarce", ["capacity", "quota"])
+@pytest.mark.slow_combinations
 def test_later_job_does_not_get_the_growth_of_a_copy_that_is_stopping(kind: str, scarce: str) -> None:
     limits = {"cpu": 8000, "quota": 1800} if scarce == "quota" else {}
     world = two_nodes(spec(**KINDS[kind]), **limits)
@@ -471,6 +474,7 @@ def test_oracle_notices_capacity_that_stays_charged_without_a_successor(mutation
 
 
 @pytest.mark.parametrize("seed", seeds(2000, in_ci=12))
+@pytest.mark.slow_except("[0-4]")
 def test_no_service_loses_a_copy_to_random_updates_and_later_jobs(seed: int) -> None:
     rng, world = Random(seed), two_nodes(quota=Random(seed).choice([1500, 2000, 9000]))
     world.register("a3", cpu=rng.choice([400, 1000]))
@@ -1233,6 +1237,7 @@ def test_restart_of_a_gang_that_is_down_does_not_start_a_part_of_it() -> None:
 @pytest.mark.parametrize("kind", ["rolling", "recreate", "ordered", "gang", "gang-recreate"])
 @pytest.mark.parametrize("event", ["lost", "cordoned"])
 @pytest.mark.parametrize(("cpu", "fits"), [(400, True), (1000, False)])
+@pytest.mark.slow_combinations
 def test_update_of_a_job_that_is_down_preempts_on_its_new_node(kind: str, event: str, cpu: int, fits: bool) -> None:
     fields = {"priority": 5, **KINDS[kind]}
     on_a1, on_a2 = ({"nodeSelector": {"skerry/node": node}} for node in ("a1", "a2"))
@@ -1313,6 +1318,7 @@ def _submit_random(world: Cluster, rng: Random, release: int, fields: dict[str, 
 
 
 @pytest.mark.parametrize("seed", seeds(2000, in_ci=60))
+@pytest.mark.slow_except("?", "1?")
 def test_no_service_loses_a_copy_to_an_update_and_other_events(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     rng = Random(seed)
     if rng.random() < 0.4:

@@ -62,6 +62,7 @@ def observed(state: FSM) -> tuple[object, ...]:
 
 
 @pytest.mark.parametrize("seed", range(8))
+@pytest.mark.slow_except("[0-2]")
 def test_batch_equals_its_reports_applied_singly(seed: int) -> None:
     rng, world = Random(seed), SchedulerWorld(*NODES, network=ClusterNetwork())
     world.submit(job(replicas=6, available_min=1))
