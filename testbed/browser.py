@@ -155,3 +155,19 @@ async def tab(browser: str, *, width: int = 1440, height: int = 860) -> AsyncIte
             yield await context.new_page()
         finally:
             await context.close()
+
+
+@contextlib.asynccontextmanager
+async def reused(page: Page) -> AsyncIterator[PageLog]:
+    """Lend a tab to one test. Afterwards it is blank and has its old size.
+
+    A new `tab` starts Playwright's driver and several processes of Chromium, which takes longer than most tests.
+    """
+    size, log = page.viewport_size, PageLog(page)
+    try:
+        yield log
+    finally:
+        await page.mouse.move(0, 0)
+        await page.goto("about:blank")
+        await page.emulate_media(reduced_motion="null", color_scheme="null")
+        await page.set_viewport_size(size)

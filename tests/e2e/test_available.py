@@ -174,6 +174,7 @@ async def test_every_side_of_a_three_way_split_keeps_its_work(cluster: Splittabl
         await assert_adopted(cluster, f"side{side}", before)
 
 
+@pytest.mark.slow
 async def test_command_line_marks_provisional_work_and_recovers_the_edit_that_lost(cluster: Splittable) -> None:
     def skerry(*arguments: str) -> Awaitable[str]:
         return asyncio.to_thread(lambda: cluster.run(*arguments).stdout)

@@ -119,6 +119,7 @@ def test_restarted_service_keeps_its_quota_from_a_waiting_job(cluster: CliCluste
         cluster.json("stop", f"full/{name}")
 
 
+@pytest.mark.slow
 def test_update_reserves_its_growth_before_it_stops_the_old_copy(cluster: CliCluster) -> None:
     def sized(name: str, cpu: str) -> dict[str, Any]:
         return {"name": name, "namespace": "tight", **IDLE, "resources": {"requests": {"cpu": cpu}}}

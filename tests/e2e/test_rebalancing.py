@@ -76,6 +76,7 @@ def test_hot_node_is_relieved_and_then_left_alone(cluster: CliCluster) -> None:
     until(lambda: cluster.run("rebalance", "--dry-run").stdout, accept=lambda text: "within the threshold" in text)
 
 
+@pytest.mark.slow
 def test_blocked_large_job_runs_after_defragmentation(cluster: CliCluster) -> None:
     cluster.json("pool", "rebalancing", "default", "--off")
     cluster.run("stop", "busy")

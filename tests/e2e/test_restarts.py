@@ -32,6 +32,7 @@ def cluster(tmp_path: Path) -> Iterator[CliCluster]:
         yield running
 
 
+@pytest.mark.slow
 def test_node_restarts_containers_without_a_replica(cluster: CliCluster, tmp_path: Path) -> None:
     image = {"image": f"oci:{tmp_path}/busybox:latest", "imagePullPolicy": "Always"}
     variants: dict[str, dict[str, Any]] = {

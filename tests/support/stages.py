@@ -21,10 +21,12 @@ import pytest
 
 from tests.support.budget import SOAK
 
-STAGES = ("gate", "unit", "simulation", "clusters", "experiments", "compose", "vm")
+STAGES = ("gate", "unit", "simulation", "components", "clusters", "experiments", "suites", "compose", "vm")
 SYSTEM = ("tests/integration/", "tests/e2e/")
 WHOLE_CLUSTERS = ("tests/simulation/chaos/",)
 EXPERIMENTS = ("tests/integration/chaos/", "tests/e2e/chaos/")
+SUITES = tuple(f"tests/e2e/chaos/test_{name}.py" for name in ("assertions", "exec", "pytest_plugin", "suite_commands"))
+"""The experiments that run a user's own tests."""
 HEAVY_MARKS = ("docker", "qemu")
 """Such a test keeps two CPUs busy. Two of them would miss their deadlines if they ran at the same time."""
 SHORT = ("tests/integration/cluster/", "tests/integration/raft/", "tests/integration/skerry/")
@@ -41,7 +43,11 @@ def stage_of(item: pytest.Item) -> str:
         return "vm"
     if item.get_closest_marker("docker"):
         return "compose"
-    return "experiments" if item.nodeid.startswith(EXPERIMENTS) else "clusters"
+    if item.nodeid.startswith(SUITES):
+        return "suites"
+    if item.nodeid.startswith(EXPERIMENTS):
+        return "experiments"
+    return "components" if item.nodeid.startswith("tests/integration/") else "clusters"
 
 
 def file_of(test: pytest.Item | pytest.TestReport) -> str:

@@ -117,6 +117,7 @@ at = [
 
 
 @pytest.mark.parametrize("fault", ["kill", pytest.param("power", marks=pytest.mark.slow)])
+@pytest.mark.slow
 def test_faults_start_at_a_sync_and_at_the_log_line_of_the_restart(home: Path, fault: str) -> None:
     steps = SCENARIO[SCENARIO.index("at = [") : SCENARIO.index("[clients]")]
     scenario = SCENARIO.replace(steps, AT_SYNC.replace("FAULT", fault)).replace('"4s"', '"6s"')

@@ -30,7 +30,7 @@ IN_CI = (
     "one-shard-forgets",
     "counts-twice",
 )
-IN_GATE = ("queue-duplicates", "counts-twice", "crash-in-long-load")
+IN_GATE = ("queue-duplicates",)
 
 
 @pytest.fixture(scope="module")

@@ -67,6 +67,7 @@ def start(project: Path, *arguments: str, **options) -> subprocess.Popen:
     return subprocess.Popen(command, cwd=project, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, **options)
 
 
+@pytest.mark.slow
 def test_two_live_runs_overlap_and_each_gets_its_own_verdict(project):
     with (project / "store.toml").open("a") as file:
         file.write(KILL)

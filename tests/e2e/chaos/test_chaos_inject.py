@@ -8,6 +8,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from chaos.backends.toxiproxy_client import ToxiproxyClient
 from chaos.trace.faults import fault_intervals
 from chaos.trace.reader import read_trace
@@ -15,6 +17,7 @@ from skerry.dev.control import DevCluster
 from testbed.clusters.dev_cluster import COMMAND_S, CliCluster
 
 
+@pytest.mark.slow
 def test_fault_is_healed_at_its_end_and_on_ctrl_c(tmp_path: Path) -> None:
     cluster = CliCluster(tmp_path / "cluster")
     try:

@@ -219,6 +219,7 @@ async def test_refusals_and_unknown_outcomes_are_told_apart_and_a_retry_applies_
         await shows(page, "Nothing was changed: default/idle is stopped")
 
 
+@pytest.mark.slow
 async def test_rollback_does_only_what_its_form_showed(browser, dev, client):
     for word in ("one", "two"):
         await client.jobs.submit(service("moving", replicas=0, env={"WORD": word}))

@@ -76,6 +76,7 @@ def result_of(project):
     return read_result(next(project.glob("runs/*")))
 
 
+@pytest.mark.slow
 def test_faults_act_on_real_sockets_without_root(project):
     shutil.copy(Path(__file__).with_name("suites") / "connections.py", project / "test_connections.py")
     variables = f"PYTHONPATH={PLUGIN}", "PYTEST_DISABLE_PLUGIN_AUTOLOAD=1"
@@ -187,6 +188,7 @@ os.symlink("../secret", f"runs/{run}")
         pytest.param(WITHOUT_ROOT, False, id="ctrl-c", marks=pytest.mark.slow),
     ],
 )
+@pytest.mark.slow
 def test_nothing_outlives_an_interruption(project, skerry, is_killed):
     program = """
 assert os.tcgetpgrp(0) == os.getpgrp(), "it has the terminal"

@@ -259,6 +259,7 @@ def test_search_finds_the_fault_that_makes_a_store_lose_data(cluster, scenario, 
     assert (tmp_path / "search" / "report.html").stat().st_size
 
 
+@pytest.mark.slow
 def test_fault_waits_for_an_allocation_to_gain_a_role(cluster, scenario, tmp_path):
     roles = 'roles.writer = "[ $(wc -l < /tmp/set) -gt 5 ]"\n\n[clients]'
     step = 't = "0s"\non = "role-change"\nfault = "pause"\ntarget = "trigger"'

@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
 import pytest
+import pytest_asyncio
 from playwright.async_api import Page
 
 from chaos.report.pages.page import render
@@ -14,10 +15,10 @@ from chaos.report.pages.timeline import timeline_of
 from chaos.scenario.schema import parse_scenario
 from chaos.simulation.scenarios import run_scenario
 from chaos.trace.reader import read_trace
-from testbed.browser import PageLog, chromium, load, press, settle, shows, tab, type_key, wait_for_script
+from testbed.browser import chromium, load, press, reused, settle, shows, tab, type_key, wait_for_script
 from testbed.traces.system_runs import busy_traffic, lossy_run
 
-pytestmark = pytest.mark.browser
+pytestmark = [pytest.mark.browser, pytest.mark.asyncio(loop_scope="module")]
 
 SCENARIO = Path(__file__).parents[3] / "examples/playback/partition.toml"
 
@@ -37,11 +38,16 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return out
 
 
-@pytest.fixture
-async def page(browser: str) -> AsyncIterator[Page]:
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def shared_tab(browser: str) -> AsyncIterator[Page]:
     async with tab(browser, width=1366, height=700) as opened:
-        log = PageLog(opened)
         yield opened
+
+
+@pytest_asyncio.fixture(loop_scope="module")
+async def page(shared_tab: Page) -> AsyncIterator[Page]:
+    async with reused(shared_tab) as log:
+        yield shared_tab
         assert log.errors == []
 
 

@@ -98,6 +98,7 @@ def test_system_still_runs_in_the_debugger(project):
         pytest.param(WITHOUT_ROOT, signal.SIGINT, id="interrupted", marks=pytest.mark.slow),
     ],
 )
+@pytest.mark.slow
 def test_nothing_outlives_pytest(project, command, number):
     (project / "echo.yaml").write_text(ECHO_JOB)
     (project / "test_hangs.py").write_text(HANGING_TEST)

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from testbed.clusters.dev_cluster import CliCluster
 from tests.support.toxiproxy_guide import follow_guide
 
 
+@pytest.mark.slow
 def test_lines_of_the_guide_cut_a_link(tmp_path: Path) -> None:
     cluster = CliCluster(tmp_path / "skerry-dev")
     cluster.start("--agents", "0", "--no-ui", "--no-gateway")

@@ -9,6 +9,7 @@ from itertools import compress
 from pathlib import Path
 
 import pytest
+import pytest_asyncio
 from playwright.async_api import Page
 
 from chaos.report.pages.page import render
@@ -17,13 +18,13 @@ from chaos.scenario.schema import parse_scenario
 from chaos.simulation.scenarios import run_scenario
 from chaos.trace.events import Event, Trace
 from chaos.trace.reader import read_trace
-from testbed.browser import PageLog, chromium, load, press, settle, tab, type_key, wait_for_script
+from testbed.browser import chromium, load, press, reused, settle, tab, type_key, wait_for_script
 from testbed.traces.faults import on_links
 from testbed.traces.system_runs import LOST_MS, busy_traffic, lossy_run, packet
 from testbed.traces.view_runs import long_run, partitioned_run
 from tests.support.traces.builder import good_run
 
-pytestmark = pytest.mark.browser
+pytestmark = [pytest.mark.browser, pytest.mark.asyncio(loop_scope="module")]
 
 EVIL = "</script><script>window.hacked = 1</script><img src=x onerror='window.hacked = 1'>"
 PAINTED = """(() => { const { painter } = skerry.picker; const painted = [], { words } = painter;
@@ -44,11 +45,16 @@ def browser() -> Iterator[str]:
         yield address
 
 
-@pytest.fixture
-async def page(browser: str) -> AsyncIterator[Page]:
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def shared_tab(browser: str) -> AsyncIterator[Page]:
     async with tab(browser) as opened:
-        log = PageLog(opened)
         yield opened
+
+
+@pytest_asyncio.fixture(loop_scope="module")
+async def page(shared_tab: Page) -> AsyncIterator[Page]:
+    async with reused(shared_tab) as log:
+        yield shared_tab
         assert log.errors == []
         # the page is loaded from a file, and makes no other request
         assert [url for url in log.requests if not url.startswith(("file://", "data:", "about:"))] == []
@@ -364,6 +370,7 @@ async def test_an_empty_trace_says_so_instead_of_failing(page, written):
 
 
 @pytest.mark.parametrize(("width", "height"), [(360, 640), (800, 420), (1920, 1080)])
+@pytest.mark.slow_except("360-640")
 async def test_nothing_overflows_a_window_of_any_size(page, written, good, width, height):
     await page.set_viewport_size({"width": width, "height": height})
     await load(page, written(good))

@@ -61,6 +61,7 @@ def run_bare(directory: Path):
         return cluster.run("chaos", "run", str(directory / "bare.toml"), "--out", str(directory / "run"))
 
 
+@pytest.mark.slow
 def test_commands_prefer_the_programs_of_the_image_and_see_no_old_data(tmp_path):
     done = run_bare(tmp_path)
     assert done.returncode == 0, done.stdout + done.stderr

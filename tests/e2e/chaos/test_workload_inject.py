@@ -125,6 +125,7 @@ def test_allocation_does_not_start_while_its_pattern_is_paused(cluster: Isolated
 
 
 @pytest.mark.skipif(not shutil.which("tshark"), reason="needs tshark")
+@pytest.mark.slow
 def test_trace_agrees_with_a_program_that_numbers_its_messages(cluster: IsolatedCluster, tmp_path) -> None:
     ran = cluster.run("chaos", "run", str(write_scenario(tmp_path)), "--out", str(tmp_path / "run"))
     assert ran.returncode == 0, ran.stdout + ran.stderr

@@ -14,6 +14,7 @@ import urllib.request
 import venv
 from pathlib import Path
 
+import pytest
 import yaml
 
 from testbed.clusters.dev_cluster import COMMAND_S
@@ -50,6 +51,7 @@ def install(home: Path) -> Path:
     return environment
 
 
+@pytest.mark.slow
 def test_installed_wheel_needs_no_checkout(tmp_path: Path) -> None:
     environment = install(tmp_path)
 

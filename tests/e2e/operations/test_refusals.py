@@ -5,11 +5,14 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+import pytest
+
 from skerry.dev.control import DevCluster
 from testbed.clusters.dev_cluster import CliCluster
 from testbed.polling import until
 
 
+@pytest.mark.slow
 def test_removal_that_would_cost_the_quorum_is_refused(tmp_path: Path) -> None:
     cluster = CliCluster(tmp_path / "cluster")
     # Eight of these election timeouts are more than a replica waits for a membership change.

@@ -45,6 +45,7 @@ def name_server(addresses: dict[str, str]):
             server.shutdown()
 
 
+@pytest.mark.slow
 def test_function_reaches_its_listed_hosts_and_nothing_else(tmp_path):
     tls, ca_file = certify(tmp_path, "example.com")
     answers = {"example.com.": PUBLIC}

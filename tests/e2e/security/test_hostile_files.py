@@ -47,6 +47,7 @@ def skerry(directory: Path, *arguments: str) -> None:
     assert done.returncode == 0, done.stdout + done.stderr[-3000:]
 
 
+@pytest.mark.slow
 def test_litter_of_a_workload_costs_neither_the_verdict_nor_the_clean_up(tmp_path: Path) -> None:
     victim = Victim(tmp_path / "victim")
     job = {"name": "app", "command": ["python3", "-c", LITTER], "env": {"VICTIM": str(victim.directory)}}

@@ -105,6 +105,7 @@ async def test_a_cut_off_leader_serves_no_stale_read_and_confirms_no_heartbeat(c
     await agent.close()
 
 
+@pytest.mark.slow
 async def test_follower_cut_off_from_the_leader_reports_unknown_outcome(cluster: Partitioned) -> None:
     leader = await cluster.whole()
     follower = next(cluster.followers(leader))

@@ -22,6 +22,7 @@ async def busiest_replica(cluster: Cluster, nodes: int) -> str | None:
     return max(sessions, key=sessions.__getitem__) if sum(sessions.values()) == nodes else None
 
 
+@pytest.mark.slow
 async def test_replica_drains_its_sessions_unless_all_replicas_stop(tmp_path: Path) -> None:
     allow_connections(NODES)
     async with Cluster(tmp_path, owners=3, nodes=0, timer_s=1.0, tls=False) as cluster:

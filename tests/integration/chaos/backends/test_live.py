@@ -170,6 +170,7 @@ async def test_a_partitioned_leader_loses_nothing_and_a_cancelled_run_heals(clus
         await eventually(has_recovered, "the next test can use the cluster", pause_s=0.1)
 
 
+@pytest.mark.slow
 async def test_stock_toxiproxy_server_gets_a_verdict(cluster: DevCluster, tmp_path: Path) -> None:
     class Untraced(RemoteCluster):
         async def collect_trace(self) -> None:
