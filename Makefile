@@ -13,6 +13,13 @@ JOB_EXAMPLES := 10000
 COMMIT = $(shell git rev-parse --short HEAD 2>/dev/null || echo sim)
 PACKAGES := skerry raft cluster scheduler agents chaos
 SYSTEM_TESTS := tests/integration tests/e2e
+# These run in virtual time or only compute, so they pass however little of the CPU they get.
+VIRTUAL_TIME_TESTS := tests/simulation tests/conformance tests/unit/scheduler/state tests/unit/scheduler/planner
+# The tests of `make test`: all, or one of the two parts that .ci/run runs at different times.
+PART := all
+TESTS_all := tests $(addprefix --ignore=,$(SYSTEM_TESTS))
+TESTS_virtual-time := $(VIRTUAL_TIME_TESTS)
+TESTS_real-time := $(TESTS_all) $(addprefix --ignore=,$(VIRTUAL_TIME_TESTS))
 # The gate, or a stage of .ci/full. If it is empty, the tests of all stages run.
 STAGE := $(if $(filter 1,$(SKERRY_SOAK)),,gate)
 WORKERS := auto
@@ -58,7 +65,7 @@ quick: $(STAMP)
 
 # Unit and simulation tests. They need no root, Docker, QEMU or browser.
 test: $(STAMP)
-	@$(PYTEST) tests $(addprefix --ignore=,$(SYSTEM_TESTS)) --dist worksteal $(PYTEST_FLAGS)
+	@$(PYTEST) $(or $(TESTS_$(PART)),$(error PART must be all, virtual-time or real-time)) --dist worksteal $(PYTEST_FLAGS)
 
 # Tests with real processes. Those that need root, Docker, QEMU or a browser are skipped where that is missing.
 test-system: $(STAMP) system-packages
