@@ -65,6 +65,12 @@ class StoreLocked(StoreError):
     code = "store-locked"
 
 
+class FormatTooNew(SkerryError):
+    """A newer version of Skerry wrote this trace, result, model or log. The file was not changed."""
+
+    code = "format-too-new"
+
+
 class ConfigError(SkerryError):
     """A setting is unknown, malformed, out of range or missing; ``details["origin"]`` says where it was set."""
 

@@ -30,6 +30,7 @@ _EXIT_BY_CODE = {
     "history-invalid": USAGE,
     "fault-unsupported": USAGE,
     "run-directory": USAGE,
+    "format-too-new": USAGE,
     "unsafe-path": USAGE,
     "clear-text": USAGE,
     "no-process-control": USAGE,

@@ -16,12 +16,13 @@ from itertools import islice
 from pathlib import Path
 from typing import Annotated, Final
 
-import msgspec
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from cluster.auth import AuditRecord
 from cluster.runtime.clock import Wakeup
+from cluster.serialization.decoding import DECODE_ERRORS
+from cluster.serialization.stored import StoredFormat
 
 FILES: Final = 8
 """Files per kind of record, including the current one."""
@@ -34,8 +35,8 @@ REFUSALS_PER_WINDOW: Final = 20
 RECORDS_MAX: Final = 1_000
 _KINDS: Final = {False: "requests", True: "refusals"}
 
-_encoder = msgspec.json.Encoder()
-_decoder = msgspec.json.Decoder(AuditRecord)
+_FORMAT: Final = StoredFormat(AuditRecord, 1)
+"""Each line has its own number, because a file is appended to across upgrades."""
 
 
 class AuditQuery(Struct, frozen=True):
@@ -104,7 +105,7 @@ class AuditLog:
         await self._flush()
 
     async def read(self, query: AuditQuery) -> list[AuditRecord]:
-        """Return the newest matching records, oldest first. Raises OSError."""
+        """Return the newest matching records, oldest first. Raises OSError or FormatTooNew."""
         if not self._file_bytes_max:
             return []
         self._queue_counts()
@@ -144,7 +145,7 @@ class AuditLog:
             for refused, kind in _KINDS.items():
                 if batch := [record for record in records if record.refused is refused]:
                     try:
-                        await asyncio.to_thread(self._append, kind, _encoder.encode_lines(batch))
+                        await asyncio.to_thread(self._append, kind, b"".join(map(_FORMAT.encode, batch)))
                     except OSError as error:
                         self._lost += sum(record.count for record in batch)
                         alert = f"replica {self._replica} cannot write its audit log: {error.strerror}"
@@ -183,5 +184,5 @@ class AuditLog:
                     continue
                 seen.add(inode)
                 for line in reversed(file.readlines()):
-                    with contextlib.suppress(msgspec.MsgspecError, UnicodeError):
-                        yield _decoder.decode(line)
+                    with contextlib.suppress(*DECODE_ERRORS):
+                        yield _FORMAT.decode(line, path.name)

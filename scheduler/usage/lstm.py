@@ -13,7 +13,7 @@ import numpy as np
 from numpy.lib.stride_tricks import sliding_window_view
 from numpy.typing import NDArray
 
-from scheduler.model.features.learning import LstmModel, decode_model
+from scheduler.model.features.learning import LSTM_FORMAT, LstmModel, decode_model
 from scheduler.usage.forecast import MAX_ERROR, Forecast, History, Predict, forecast, seasonal_median
 
 Floats = NDArray[np.float64]
@@ -54,7 +54,7 @@ def forecast_with(
     try:
         if data is None:
             raise ValueError("it does not exist")
-        model = decode_model(data, LstmModel)
+        model = decode_model(data, LSTM_FORMAT)
         if model.step_seconds * 1000 != history.step_ms:
             raise ValueError(f"it needs stepSeconds = {model.step_seconds}")
         if steps > len(model.head.bias):

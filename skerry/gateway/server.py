@@ -11,13 +11,12 @@ from pathlib import Path
 from time import monotonic
 from typing import Final
 
-import msgspec
 import structlog
 from aiohttp import web
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster.errors import SkerryError
+from cluster.errors import FormatTooNew, SkerryError
 from cluster.net.interfaces import ListenLimits
 from cluster.net.reachability import TARGETS_MAX, ProbeTarget, find_unreachable
 from cluster.net.tcp import Listener, listen
@@ -25,6 +24,8 @@ from cluster.runtime.clock import SystemClock
 from cluster.runtime.collector import tune_gc
 from cluster.runtime.files import write_private
 from cluster.runtime.rng import SystemRng
+from cluster.serialization.decoding import DECODE_ERRORS
+from cluster.serialization.stored import StoredFormat
 from cluster.telemetry.metrics import CONTENT_TYPE, Metrics
 from cluster.telemetry.trace import Tracer, file_tracer, new_incarnation
 from scheduler.model.features.traffic import REPORT_INTERVAL_S
@@ -55,6 +56,7 @@ HEADER_TIMEOUT_S: Final = 30.0
 IDLE_TIMEOUT_S: Final = 620.0
 """A load balancer in front must close an idle connection first, or it may send a request on one that is closing.
 Common ones wait for up to 600 s. Idle connections are evicted when their slots are needed."""
+_CATALOG_FORMAT: Final = StoredFormat(CatalogResponse, 1)
 
 
 class Options(Struct, frozen=True, kw_only=True):
@@ -247,10 +249,10 @@ class Gateway:
     async def _load_catalog(self) -> None:
         if (file := self._options.catalog_file) is not None and file.exists():
             try:
-                saved = msgspec.json.decode(file.read_bytes(), type=CatalogResponse)
+                saved = _CATALOG_FORMAT.decode(file.read_bytes(), file)
                 await self._route_by(read_catalog(saved))
                 self._known = saved
-            except (OSError, msgspec.DecodeError) as error:
+            except (OSError, FormatTooNew, *DECODE_ERRORS) as error:
                 self._log.warning("ignored the saved catalog", file=str(file), why=str(error))
 
     async def _watch_catalog(self) -> None:
@@ -328,7 +330,7 @@ class Gateway:
     async def _save_catalog(self, response: CatalogResponse) -> None:
         if (file := self._options.catalog_file) is not None:
             try:
-                await asyncio.to_thread(write_private, file, msgspec.json.encode(response).decode())
+                await asyncio.to_thread(write_private, file, _CATALOG_FORMAT.encode(response).decode())
             except OSError as error:
                 self._note("saving the catalog", error)
             else:

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from cluster.config.quantities import UnitError, duration
 from scheduler.model.features import sites
-from scheduler.model.features.learning import PolicyModel
+from scheduler.model.features.learning import POLICY_FORMAT
 from scheduler.model.features.sites import CarbonSeries, NodeFacts, PowerCurve, Price, Site
 from scheduler.model.limits import SITES_MAX
 from scheduler.model.resources import Overcommit, parse_factor
@@ -188,7 +188,7 @@ def read_description(file: Path) -> Description:
         except UnitError as error:
             raise source.error(f"overcommit.{resource}", str(error), error.hint) from None
     policies = tuple(
-        replace(policy, learned=read_model(file.parent / policy.learned, PolicyModel))
+        replace(policy, learned=read_model(file.parent / policy.learned, POLICY_FORMAT))
         if isinstance(policy.learned, str)
         else policy
         for policy in parsed.policies

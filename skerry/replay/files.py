@@ -14,6 +14,7 @@ from typing import Final, TypeVar
 
 from msgspec import Struct
 
+from cluster.serialization.stored import StoredFormat
 from scheduler.model.features.learning import MODEL_BYTES_MAX, decode_model
 from skerry.errors import BadReplayInput
 
@@ -137,7 +138,7 @@ def read_csv(file: Path, required: Sequence[str] = ()) -> Iterator[Row]:
         raise error_at(file, 1, 1, "the table has no rows", "write a header, and one row per line below it")
 
 
-def read_model(file: Path, kind: type[T]) -> T:
+def read_model(file: Path, kind: StoredFormat[T]) -> T:
     """Read a model file. Raises BadReplayInput."""
     try:
         with file.open("rb") as stream:

@@ -11,6 +11,9 @@ from typing import Annotated, Final, Literal, TypeVar, get_args
 import msgspec
 from msgspec import Meta, Struct
 
+from cluster.errors import FormatTooNew
+from cluster.serialization.stored import StoredFormat
+
 MODEL_BYTES_MAX: Final = 256 << 10
 STATES_MAX: Final = 1024
 WIDTH_MAX: Final = 64
@@ -159,16 +162,23 @@ class Deployment(Struct, frozen=True):
     """Whether this model has chosen an action in this cluster."""
 
 
-def decode_model(data: bytes, kind: type[T]) -> T:
+POLICY_FORMAT: Final = StoredFormat(PolicyModel, 1)
+LSTM_FORMAT: Final = StoredFormat(LstmModel, 1)
+
+
+def decode_model(data: bytes, kind: StoredFormat[T]) -> T:
     """Decode a model file.
 
     Raises:
-        ValueError: It is malformed or too large. The message ends with a JSON path, or a line and column.
+        ValueError: It is malformed, too large or too new. If it is malformed, the message ends with a JSON path, or a
+            line and column.
     """
     if len(data) > MODEL_BYTES_MAX:
         raise ValueError(f"a model may have at most {MODEL_BYTES_MAX >> 10} KiB")
     try:
-        return msgspec.json.decode(data, type=kind)
+        return kind.decode(data, "it")
+    except FormatTooNew as error:
+        raise ValueError(error.message) from None
     except msgspec.ValidationError as error:
         problem, _, place = str(error).partition(" - at ")
         raise ValueError(f"{problem[:200]}, at {place.strip('`') or '$'}") from None

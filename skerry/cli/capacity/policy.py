@@ -8,13 +8,13 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from itertools import islice
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import click
 import msgspec
 
 from cluster.serialization.encoding import without_defaults
-from scheduler.model.features.learning import PolicyModel
+from scheduler.model.features.learning import LSTM_FORMAT, POLICY_FORMAT
 from skerry.cli.common import Target, call, output_option, print_result, target_options
 from skerry.cli.output import echo, print_json, print_note, print_table, progress
 from skerry.cli.paths import OutputPath
@@ -81,7 +81,7 @@ def train(
         from skerry.replay.training import training
 
         env, digests = _environment(cluster, episodes, alpha, beta)
-        _write(out, training.train(env, algorithm, count, seed, progress, list(digests)))
+        _write(out, POLICY_FORMAT.encode(training.train(env, algorithm, count, seed, progress, list(digests))))
 
 
 @policy.command()
@@ -97,7 +97,7 @@ def evaluate(file: Path, episodes: Sequence[str], cluster: Path, allow_seen: boo
     Examples:
       skerry policy evaluate policy.json friday.csv,friday.swf --cluster cluster.toml
     """
-    model = read_model(file, PolicyModel)
+    model = read_model(file, POLICY_FORMAT)
     with _ml_extra():
         from skerry.replay.training import environment
     env, digests = _environment(cluster, episodes, model.alpha, model.beta)
@@ -162,7 +162,7 @@ def train_forecast(
     with _ml_extra():
         from skerry.replay.training.lstm import train_lstm
     progress(f"training on {len(load):,} steps, with seasons of {', '.join(map(str, periods))} steps")
-    _write(out, train_lstm(load, step, periods, horizon, updates, seed))
+    _write(out, LSTM_FORMAT.encode(train_lstm(load, step, periods, horizon, updates, seed)))
 
 
 @policy.command()
@@ -179,7 +179,7 @@ def deploy(target: Target, file: Path, pool: str, interval: int | None) -> int:
     Examples:
       skerry policy deploy policy.json
     """
-    model = without_defaults(read_model(file, PolicyModel))
+    model = without_defaults(read_model(file, POLICY_FORMAT))
     response = call(target, lambda client: client.scheduler.deploy_policy(model, pool=pool, interval_seconds=interval))
     return print_result(target, response, "deployed in shadow mode; see `skerry policy show`")
 
@@ -254,9 +254,9 @@ def _check_output(file: Path) -> None:
         raise UsageError(f"--out {file} cannot be used", hint="name a .json file in a directory that exists")
 
 
-def _write(file: Path, model: Any) -> None:
+def _write(file: Path, data: bytes) -> None:
     try:
-        file.write_bytes(msgspec.json.encode(model) + b"\n")
+        file.write_bytes(data)
     except OSError as error:
         raise UsageError(f"{file} cannot be written: {error.strerror}", hint="check its permissions") from None
     progress(f"wrote {file}")

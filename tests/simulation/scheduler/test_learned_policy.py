@@ -9,6 +9,7 @@ import msgspec
 import pytest
 
 from chaos.simulation.world import World
+from scheduler.model.features.learning import POLICY_FORMAT
 from testbed.sim.settings import quiet
 from tests.support.models import always
 from tests.support.sim.cluster import SimCluster
@@ -46,7 +47,8 @@ def test_policy_moves_only_when_active_allowed_and_measured(world: World) -> Non
     resources = {"requests": {"cpu": "100m", "memory": "64Mi"}}
     cluster.submit("web", *sim_run("forever", 0, "obeys", "alone", "lean", "quiet"), replicas=2, resources=resources)
     cluster.until(lambda: nodes_in_use() == 2)
-    cluster.post("/v1/scheduler/policy", model=msgspec.to_builtins(always("scale")))
+    file = POLICY_FORMAT.encode(always("scale"))  # the API takes it as it is, with its format number
+    cluster.post("/v1/scheduler/policy", model=msgspec.json.decode(file))
     outcome_becomes(world, cluster, "not allowed: consolidate is not enabled")
     cluster.post("/v1/pools/default", rebalance=ROUNDS)
     outcome_becomes(world, cluster, "would move 1")

@@ -13,7 +13,13 @@ from scheduler.explain.placement import explain
 from scheduler.features.learning.table import PolicyTable
 from scheduler.fsm import FSM
 from scheduler.model.commands import RecordDecision, SetLearnedPolicy, SetProfile
-from scheduler.model.features.learning import MODEL_BYTES_MAX, LearnedPolicy, PolicyDecision, PolicyModel, decode_model
+from scheduler.model.features.learning import (
+    MODEL_BYTES_MAX,
+    POLICY_FORMAT,
+    LearnedPolicy,
+    PolicyDecision,
+    decode_model,
+)
 from scheduler.usage.forecast import History
 from scheduler.usage.lstm import forecast_with, windows
 from tests.support.models import always, seasonal_lstm
@@ -45,7 +51,7 @@ LOAD = [100 + 50 * math.sin(step * math.pi / 10) for step in range(202)]
 )
 def test_malformed_model_is_rejected_with_its_location(data: bytes, message: str) -> None:
     with pytest.raises(ValueError) as caught:  # noqa: PT011
-        decode_model(data, PolicyModel)
+        decode_model(data, POLICY_FORMAT)
     assert message in str(caught.value)
 
 
