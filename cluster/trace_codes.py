@@ -9,7 +9,9 @@ from enum import StrEnum
 from typing import Final
 
 TRACE_VERSION: Final = 3
-"""Raise it when a reader begins to rely on a new code or field. It would miss violations in a trace without them."""
+"""Raise it when a checker begins to rely on a new event, code or field, and say so in `chaos.checkers.needs`."""
+TRACE_VERSION_MIN: Final = 2
+"""The oldest format that is read: that of 0.3.0. Never raise it. `chaos.trace.old_formats` converts older events."""
 
 TICK_MS: Final = 100
 """How often a process checks whether it was frozen."""

@@ -35,6 +35,7 @@ class Finding(Struct, frozen=True):
         detail: A description for the user.
         at: The latest event of the violation that `detail` describes.
         gave_up: No violation was found, but a search for one ran out of steps.
+        lacks: If it was not checked because an older version recorded the trace, what that did not record.
     """
 
     name: str
@@ -44,6 +45,7 @@ class Finding(Struct, frozen=True):
     detail: str = ""
     at: str = ""
     gave_up: bool = False
+    lacks: str = ""
 
 
 Checker = Callable[[Trace], Finding]

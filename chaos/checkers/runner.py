@@ -9,6 +9,7 @@ from msgspec import Struct, json, to_builtins
 from chaos.checkers import CHECKERS, Finding
 from chaos.checkers.base import RuleChecker, run_rules
 from chaos.checkers.harness import weaknesses
+from chaos.checkers.needs import within_evidence
 from chaos.errors import ScenarioInvalid
 from chaos.trace.events import Event, Trace
 from chaos.trace.excerpt.namespaces import remove_other_namespaces
@@ -52,7 +53,10 @@ def check_trace(trace: Trace, names: Iterable[str] | None = None) -> CheckResult
     rules = {name: found.rule for name in wanted if isinstance(found := CHECKERS[name], RuleChecker)}
     rule_findings = dict(zip(rules, run_rules(trace, list(rules.values())), strict=True))
     recorded = {finding.name: finding for note in trace.kind("note") for finding in note.typed("findings", _Findings)}
-    findings = tuple(recorded.get(name) or rule_findings.get(name) or CHECKERS[name](trace) for name in wanted)
+    findings = tuple(
+        recorded.get(name) or within_evidence(rule_findings.get(name) or CHECKERS[name](trace), trace)
+        for name in wanted
+    )
     proven = any(finding.ok for finding in findings if finding.name not in TRACE_ONLY_CHECKERS)
     ok = proven and all(finding.ok is not False for finding in findings)
     return CheckResult(ok=ok, events=len(trace.events), invariants=findings, weak=tuple(weaknesses(trace)))

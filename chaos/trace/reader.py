@@ -18,8 +18,9 @@ import msgspec
 from chaos.errors import TraceUnreadable
 from chaos.trace.events import Event, Incarnation, Trace
 from chaos.trace.faults import fault_intervals
+from chaos.trace.old_formats import check_version, upgrade_events
 from chaos.trace.processes import TAIL_MS
-from cluster.trace_codes import TRACE_VERSION
+from cluster.errors import FormatTooNew
 
 CAPTURE_FILE = "traffic.pcapng"
 FILES_MAX = 10_000
@@ -40,6 +41,7 @@ def read_trace(directory: Path) -> Trace:
     Raises:
         TraceUnreadable: The directory is missing or has no trace, a file is unreadable or corrupt, or a limit is
             exceeded.
+        FormatTooNew: A newer version wrote one of the files.
     """
     try:
         return _read_directory(directory)
@@ -80,6 +82,7 @@ def _read_directory(directory: Path) -> Trace:
             truncated.append(cut_short)
         if cut_short is not None or first is None:
             incomplete.append(file.name)
+    upgrade_events(events)
     trace = Trace(events, truncated)
     trace.incomplete_files = incomplete
     folder = files[0].parent.resolve()
@@ -187,7 +190,7 @@ class TraceTail:
         for file in self._directory.glob("*.jsonl"):
             for line in self._new_lines(file):
                 # Most lines are not worth decoding. The first one may be the rest of a line that began earlier.
-                with contextlib.suppress(TraceUnreadable):
+                with contextlib.suppress(TraceUnreadable, FormatTooNew):
                     if marker.search(line) and (event := _event(line, file, 0)).k in self._kinds:
                         events.append(event)
         return sorted(events, key=lambda event: event.hlc)
@@ -270,10 +273,7 @@ def _event(line: bytes, file: Path, number: int) -> Event:
     texts = all(isinstance(value, str) for value in (n, inc, k))
     if not numbers or not texts or isinstance(t, bool) or not isinstance(t, int | float):
         raise TraceUnreadable(f"{file}:{number}: a common field of the event has the wrong type")
-    if k == "meta" and fields.get("version", TRACE_VERSION) != TRACE_VERSION:
-        raise TraceUnreadable(
-            f"{file} has trace format {fields['version']!r}; this version of Skerry reads only format {TRACE_VERSION}",
-            hint="use the version that recorded it; for new runs, upgrade the cluster and remove its old trace",
-        )
+    if k == "meta" and "version" in fields:
+        check_version(file, fields["version"])
     is_past = fields.pop(PAST_FIELD, False) is True
     return Event(hlc, n, inc, i, float(t), k, fields, lc, is_past)

@@ -270,6 +270,15 @@ def wait_options(help_text: str, default_s: float) -> Callable[[Callable[..., An
 verbose_option = click.option("-v", "--verbose", is_flag=True, help="Show event IDs and all other details.")
 
 
+def describe_lacking(findings: Sequence[Any]) -> list[str]:
+    """List the invariants that were not checked because of the trace's format, in one sentence for each reason."""
+    names: dict[str, list[str]] = {}
+    for finding in findings:
+        if finding.lacks:
+            names.setdefault(finding.lacks, []).append(finding.name)
+    return [f"not checked, because {lacks}: {', '.join(group)}" for lacks, group in names.items()]
+
+
 def print_findings(
     findings: Sequence[Any], indent: str = "", *, verbose: bool = False, label: str = "invariants"
 ) -> None:
@@ -285,7 +294,9 @@ def print_findings(
                 echo(f"{indent}     {finding.detail}")
             if finding.refs and verbose:
                 echo(f"{indent}     events: {', '.join(finding.refs[:REFS_SHOWN])}")
-    unchecked = ", ".join(finding.name for finding in findings if finding.ok is None)
+    for line in describe_lacking(findings):
+        echo(textwrap.fill(line, WIDTH, initial_indent=indent, subsequent_indent=indent + "  ", break_on_hyphens=False))
+    unchecked = ", ".join(finding.name for finding in findings if finding.ok is None and not finding.lacks)
     if verbose and unchecked:
         echo(
             textwrap.fill(
