@@ -15,6 +15,7 @@ runs/20260102T030405-minority-leader-seed2/
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import shutil
 import tempfile
@@ -33,8 +34,10 @@ from chaos.history.jepsen import Verdict
 from chaos.params import Value
 from chaos.redaction import hide_in
 from chaos.verdict.claims import Claim, decide, objections, why_cut_short
+from cluster.errors import FormatTooNew
 from cluster.runtime.files import replace_file
 from cluster.runtime.links import check_output
+from cluster.serialization.stored import StoredFormat
 
 RUNS: Final = "runs"
 SCENARIO_FILE: Final = "scenario.toml"
@@ -148,6 +151,9 @@ class RunResult(Struct, frozen=True):
         )
 
 
+RESULT_FORMAT: Final = StoredFormat(RunResult, 1)
+
+
 def worst_verdict(results: Sequence[RunResult], planned: int = 0) -> str:
     """Return "fail" if any run failed, "pass" if all `planned` runs took place and passed, and otherwise "unknown"."""
     verdicts = {result.verdict for result in results}
@@ -187,7 +193,7 @@ def prepare_run_directory(directory: Path) -> Path:
 
 def write_result(directory: Path, result: RunResult) -> None:
     """Write ``result.json`` atomically."""
-    replace_file(directory / RESULT_FILE, msgspec.json.format(msgspec.json.encode(result)) + b"\n")
+    replace_file(directory / RESULT_FILE, RESULT_FORMAT.encode_indented(result))
 
 
 def publish_results(files: Iterable[Path], runs: Path, label: str, *, is_private_volume: bool = False) -> None:
@@ -203,12 +209,12 @@ def publish_results(files: Iterable[Path], runs: Path, label: str, *, is_private
 
 
 def read_result(directory: Path) -> RunResult | None:
-    """Return the result in a run directory, or None if it has no readable one."""
+    """Return the result in a run directory, or None if it has no readable one. Raises FormatTooNew."""
     if not (directory / RESULT_FILE).is_file():  # opening a FIFO would block
         return None
     try:
         with (directory / RESULT_FILE).open("rb") as file:
-            return msgspec.json.decode(file.read(RESULT_BYTES_MAX), type=RunResult)
+            return RESULT_FORMAT.decode(file.read(RESULT_BYTES_MAX), file.name)
     except (OSError, ValueError, RecursionError, msgspec.MsgspecError):
         return None
 
@@ -216,4 +222,9 @@ def read_result(directory: Path) -> RunResult | None:
 def list_runs(runs: Path, limit: int = 200) -> list[tuple[Path, RunResult]]:
     """Return the latest finished runs directly under `runs` as (directory, result), newest first."""
     directories = sorted((file.parent for file in runs.glob(f"*/{RESULT_FILE}")), reverse=True)[:limit]
-    return [(directory, result) for directory in directories if (result := read_result(directory)) is not None]
+    found = []
+    for directory in directories:
+        with contextlib.suppress(FormatTooNew):  # one such run must not hide the others
+            if (result := read_result(directory)) is not None:
+                found.append((directory, result))
+    return found

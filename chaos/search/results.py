@@ -18,7 +18,6 @@ from collections import Counter
 from pathlib import Path
 from typing import Final, Literal
 
-import msgspec
 from msgspec import Struct, field
 
 from chaos.errors import ScenarioInvalid
@@ -26,8 +25,11 @@ from chaos.faults.admin import shorten
 from chaos.faults.schedules import Schedule, in_order
 from chaos.faults.steps import Step
 from chaos.scenario.results import RESULT_BYTES_MAX
-from chaos.search.space import Limits
+from chaos.search.old_formats import upgrade_state, upgrade_trial
+from chaos.search.space import DRAW_VERSION, Limits
 from chaos.trace.sentence import pluralise
+from cluster.serialization.decoding import DECODE_ERRORS
+from cluster.serialization.stored import StoredFormat
 
 STATE_FILE: Final = "search.json"
 BASE_FILE: Final = "base.toml"
@@ -125,6 +127,7 @@ class SearchState(Struct, kw_only=True):
 
     Attributes:
         digest: A hash of ``base.toml``, which the recorded runs depend on.
+        draw_version: The `DRAW_VERSION` with which it began.
         phase: What it is doing or, after an interruption or its time limit, what it would do next.
         trials: The number of schedules tried.
         passed: How many of them met every expectation.
@@ -145,6 +148,7 @@ class SearchState(Struct, kw_only=True):
     scenario: str
     options: SearchOptions
     digest: str = ""
+    draw_version: int = DRAW_VERSION
     phase: Phase = "baseline"
     trials: int = 0
     passed: int = 0
@@ -175,6 +179,10 @@ class SearchState(Struct, kw_only=True):
         if not all(self.test_commands.values()):
             return "inconclusive"
         return "nothing-found" if 2 * self.passed > self.trials and not self.unreached else "inconclusive"
+
+
+STATE_FORMAT: Final = StoredFormat(SearchState, 1, upgrade_state)
+TRIAL_FORMAT: Final = StoredFormat(Trial, 1, upgrade_trial)
 
 
 def describe_step(step: Step) -> str:
@@ -228,7 +236,7 @@ def _describe_trials(state: SearchState) -> list[str]:
     if state.injected:
         kinds = ", ".join(f"{kind} {count}" for kind, count in Counter(state.injected).most_common())
         lines.append(f"Faults injected ({sum(state.injected.values())}): {kinds}.")
-    if state.passed:
+    if state.passed and state.window_ms:  # 0.3.0 did not count the coverage
         lines += _describe_coverage(state)
     if unused := [command for command, count in state.test_commands.items() if not count]:
         lines.append(f"Test commands that no complete trial ran: {', '.join(unused)}. Raise --trials.")
@@ -251,12 +259,12 @@ def _describe_coverage(state: SearchState) -> list[str]:
 
 
 def read_state(directory: Path) -> SearchState | None:
-    """Return the state in a search's directory, or None if it has no readable one."""
+    """Return the state in a search's directory, or None if it has no readable one. Raises FormatTooNew."""
     try:
         with (directory / STATE_FILE).open("rb") as file:
-            state = msgspec.json.decode(file.read(RESULT_BYTES_MAX), type=SearchState)
+            state = STATE_FORMAT.decode(file.read(RESULT_BYTES_MAX), file.name)
         in_order(state.finding.trial.schedule if state.finding else ())  # raises if a time is malformed
-    except (OSError, msgspec.MsgspecError, ScenarioInvalid):
+    except (OSError, ScenarioInvalid, *DECODE_ERRORS):
         return None
     return state
 

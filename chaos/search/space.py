@@ -27,6 +27,8 @@ from chaos.search.masking import Masking
 from chaos.search.sync_points import SyncPoints
 from chaos.system.suites.recognition import suite_servers
 
+DRAW_VERSION: Final = 2
+"""Raise it when a search with the same options would run other schedules. Older searches then cannot be resumed."""
 DURATION_MS_MIN: Final = 2000
 DURATION_MS_MAX: Final = 1_800_000
 """A trial lasts up to 1.7 times as long, and no scenario may last more than an hour."""

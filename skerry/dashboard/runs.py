@@ -38,7 +38,7 @@ from chaos.search.results import (
     read_state,
     summarize,
 )
-from cluster.errors import SkerryError
+from cluster.errors import FormatTooNew, SkerryError
 from cluster.runtime.links import check_output
 from cluster.runtime.trees import remove_tree
 from skerry.errors import DashboardConflict, DashboardError, DashboardNotFound
@@ -198,8 +198,12 @@ class Library:
     def searches(self) -> list[SearchSummary]:
         """Describe the latest searches, newest first, including those that were started on the command line."""
         directories = sorted((file.parent for file in self.directory.glob(f"*/{STATE_FILE}")), reverse=True)
-        states = ((directory, read_state(directory)) for directory in directories[:SEARCHES_MAX])
-        return [_describe_search(directory, state) for directory, state in states if state is not None]
+        found = []
+        for directory in directories[:SEARCHES_MAX]:
+            with contextlib.suppress(FormatTooNew):  # one such search must not hide the others
+                if (state := read_state(directory)) is not None:
+                    found.append(_describe_search(directory, state))
+        return found
 
     def search(self, id: str) -> SearchSummary:
         """Describe one search, with the text of its smallest failing scenario. Raise DashboardNotFound."""

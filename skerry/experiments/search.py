@@ -10,7 +10,6 @@ from collections.abc import Iterator
 from itertools import takewhile
 from pathlib import Path
 
-import msgspec
 from msgspec.structs import replace
 
 from chaos.errors import SearchInvalid
@@ -25,13 +24,15 @@ from chaos.search.results import (
     BASE_FILE,
     MINIMAL_FILE,
     STATE_FILE,
+    STATE_FORMAT,
+    TRIAL_FORMAT,
     TRIALS_FILE,
     SearchOptions,
     SearchState,
     Trial,
     read_state,
 )
-from chaos.search.space import Space
+from chaos.search.space import DRAW_VERSION, Space
 from chaos.system.suites.run import SUITE
 from chaos.verdict.claims import ASSERTIONS, HEALED
 from cluster.runtime.files import replace_file
@@ -59,6 +60,16 @@ def base_scenario(experiment: Experiment, *, keep_majority: bool) -> Scenario:
         expect = replace(expect, check_directory=expect.check_directory or str(experiment.home))
     keep_majority = keep_majority or scenario.keep_majority
     return replace(scenario, expect=expect, keep_majority=keep_majority, lesson="", verdict="pass")
+
+
+def check_resumable(saved: SearchState, directory: Path) -> None:
+    """Raise SearchInvalid unless this version draws the schedules that the search has run."""
+    if saved.draw_version != DRAW_VERSION:
+        age = "an older" if saved.draw_version < DRAW_VERSION else "a newer"
+        raise SearchInvalid(
+            f"the search cannot be resumed, because it began with {age} version of Skerry that drew other schedules",
+            hint=f"its results stay readable; start a new one with `skerry chaos search {directory / BASE_FILE}`",
+        )
 
 
 class SearchDirectory:
@@ -112,7 +123,7 @@ class SearchDirectory:
             KeyboardInterrupt: On an interruption, once the current run has cleaned up and written its report.
         """
         self._deadline_s = None if time_limit_s is None else time.monotonic() + time_limit_s
-        with open_record(self._directory / TRIALS_FILE, Trial) as self._record, self._runs:
+        with open_record(self._directory / TRIALS_FILE, TRIAL_FORMAT) as self._record, self._runs:
             self._check_record()
             try:
                 self._runs.check_sources()
@@ -246,7 +257,7 @@ class SearchDirectory:
             self._published = trial
         elif finding is None and self.state.undecided_run is not None and not (self._directory / REPORT_FILE).exists():
             self._publish_report(self.state.undecided_run)
-        replace_file(self._directory / STATE_FILE, msgspec.json.format(msgspec.json.encode(self.state)) + b"\n")
+        replace_file(self._directory / STATE_FILE, STATE_FORMAT.encode_indented(self.state))
 
     def _publish_report(self, number: int) -> None:
         (self._directory / REPORT_FILE).unlink(missing_ok=True)

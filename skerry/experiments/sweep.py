@@ -8,7 +8,6 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
@@ -20,6 +19,7 @@ from chaos.report.pages.plot import Axis, Plot, Series, figure
 from chaos.scenario.results import RunResult, worst_verdict
 from chaos.scenario.runner import Progress
 from chaos.scenario.schema import BUDGET, MINIMUMS, PER_ALLOCATION, PER_SIDE, UNBUDGETED, Scenario
+from cluster.serialization.stored import StoredFormat
 from skerry.errors import UsageError
 from skerry.experiments.campaign.scenarios import RunSeries
 from skerry.experiments.runs import Experiment, Overrides, prepare, spread
@@ -64,6 +64,9 @@ class Sweep(Struct, frozen=True):
             f"{self.parameter}={value}, seed {', '.join(numbers)}: {warning}"
             for (value, warning), numbers in seeds.items()
         ]
+
+
+SWEEP_FORMAT: Final = StoredFormat(Sweep, 1)
 
 
 def prepare_sweep(name_or_path: str, vary: str, overrides: Overrides, backend: str) -> dict[str, Experiment]:
@@ -158,7 +161,7 @@ def table(sweep: Sweep, metrics: Sequence[str]) -> tuple[list[str], list[list[st
 
 def write_sweep(sweep: Sweep, metrics: Sequence[str], directory: Path) -> None:
     """Write the sweep as JSON, as CSV with one row per run and every metric, and as a page that plots `metrics`."""
-    (directory / JSON_FILE).write_bytes(msgspec.json.format(msgspec.json.encode(sweep)) + b"\n")
+    (directory / JSON_FILE).write_bytes(SWEEP_FORMAT.encode_indented(sweep))
     runs = [run for point in sweep.points for run in point.runs]
     names = list(dict.fromkeys(name for run in runs for name in run.metrics))
     with (directory / CSV_FILE).open("w", encoding="utf-8", newline="") as file:

@@ -20,6 +20,7 @@ from chaos.scenario.judging.evidence import CheckOutcome, read_evidence, write_e
 from chaos.scenario.results import RunResult
 from chaos.system.connections import excerpt
 from chaos.verdict.claims import CHECK, COMPLETE_HISTORY, INTERRUPTED, STEPS, UNDISTURBED, Claim
+from cluster.errors import FormatTooNew
 
 TIMEOUT_S: Final = 60.0
 _SCRIPT_ERRORS: Final = ("ImportError:", "ModuleNotFoundError:", "NameError:", "SyntaxError:", "IndentationError:")
@@ -41,7 +42,7 @@ async def apply_check(
                 outcome = CheckOutcome(_claim(*await _run(command, home, directory)))
         except Interrupted:
             outcome = CheckOutcome(Claim(CHECK, "safety", "undecided", INTERRUPTED), is_interrupted=True)
-    with contextlib.suppress(RunDirectoryError):  # a check that damages the evidence must not cost the verdict
+    with contextlib.suppress(RunDirectoryError, FormatTooNew):  # a check may damage the evidence, but not the verdict
         write_evidence(directory, replace(read_evidence(directory), check=outcome))
     return with_check(result, outcome)
 

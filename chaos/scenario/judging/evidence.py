@@ -21,11 +21,10 @@ from chaos.system.evidence import SystemEvidence
 from chaos.verdict.claims import Claim
 from chaos.verdict.full_disks import FullDisk
 from cluster.runtime.files import replace_file
+from cluster.serialization.stored import StoredFormat
 
 EVIDENCE_FILE: Final = "evidence.json"
 EVIDENCE_BYTES_MAX: Final = 64 << 20
-FORMAT: Final = 1
-"""Raise it if a field is removed or changes its meaning, or if a new one has no default that fits older runs."""
 
 
 class CheckOutcome(Struct, frozen=True):
@@ -75,7 +74,6 @@ class RunEvidence(Struct, frozen=True, kw_only=True):
         check: None unless the scenario has a check.
     """
 
-    format: int = FORMAT
     run: str
     scenario: str
     lesson: str
@@ -104,8 +102,8 @@ class RunEvidence(Struct, frozen=True, kw_only=True):
     check: CheckOutcome | None
 
 
-class _Header(Struct, frozen=True):
-    format: int
+EVIDENCE_FORMAT: Final = StoredFormat(RunEvidence, 1)
+"""It also covers the run's history files, whose lines are Jepsen's operations and have no field for a number."""
 
 
 def write_evidence(directory: Path, evidence: RunEvidence) -> None:
@@ -113,14 +111,15 @@ def write_evidence(directory: Path, evidence: RunEvidence) -> None:
     params = {name: hide_in(value, is_free=True) for name, value in evidence.params.items()}
     settings = {key: hide_in(value, is_free=True) for key, value in evidence.settings.items()}
     hidden = replace(hide_in(evidence), params=params, settings=settings)
-    replace_file(directory / EVIDENCE_FILE, msgspec.json.encode(hidden) + b"\n")
+    replace_file(directory / EVIDENCE_FILE, EVIDENCE_FORMAT.encode(hidden))
 
 
 def read_evidence(directory: Path) -> RunEvidence:
     """Read the evidence of a run directory.
 
     Raises:
-        RunDirectoryError: It is missing, too large, damaged, or of another format.
+        RunDirectoryError: It is missing, too large or damaged.
+        FormatTooNew: A newer version wrote it.
     """
     file = directory / EVIDENCE_FILE
     if not file.is_file():  # opening a FIFO would block
@@ -131,9 +130,6 @@ def read_evidence(directory: Path) -> RunEvidence:
             data = stream.read(EVIDENCE_BYTES_MAX + 1)
         if len(data) > EVIDENCE_BYTES_MAX:
             raise ValueError(f"it is larger than {EVIDENCE_BYTES_MAX >> 20} MiB")
-        if (found := msgspec.json.decode(data, type=_Header).format) != FORMAT:
-            message = f"{file} has format {found}; this version of Skerry reads only format {FORMAT}"
-            raise RunDirectoryError(message, hint="use the version that recorded it")
-        return msgspec.json.decode(data, type=RunEvidence)
+        return EVIDENCE_FORMAT.decode(data, file)
     except (OSError, ValueError, RecursionError, msgspec.MsgspecError) as error:
         raise RunDirectoryError(f"cannot read {file}: {error}", hint="copy the run again, or repeat it") from None

@@ -18,8 +18,9 @@ from chaos.history.formats import CLIENTS_FILE, read_own_history
 from chaos.history.jepsen import Op, Verdict
 from chaos.scenario.client_metrics import CLIENT_RECOVERY, client_recoveries, with_recovery
 from chaos.scenario.judging.check_command import with_check
-from chaos.scenario.judging.evidence import RunEvidence, read_evidence
+from chaos.scenario.judging.evidence import EVIDENCE_FILE, RunEvidence, read_evidence
 from chaos.scenario.judging.expectations import INVARIANTS, budget_claim, invariant_claims, stall_behind_elections
+from chaos.scenario.judging.saved_claims import with_new_violations, with_saved_claims
 from chaos.scenario.judging.system import judge_system
 from chaos.scenario.metrics import metrics, recovery, sides, sometimes, system_sometimes
 from chaos.scenario.recovery import Recovery
@@ -28,6 +29,7 @@ from chaos.trace.clients.writes import load_note
 from chaos.trace.clock import never_started
 from chaos.trace.events import Trace
 from chaos.trace.faults import RESTART, fault_intervals
+from chaos.trace.old_formats import recording_metas, version_of
 from chaos.trace.reader import read_trace
 from chaos.verdict.assertions import is_waived
 from chaos.verdict.claims import HARNESS, HEALED, UNDISTURBED, Claim, unreached_claims, validity_claim, why_cut_short
@@ -39,6 +41,12 @@ from chaos.verdict.steps import failed_step, steps_claim
 from cluster.trace_codes import NoteCode
 
 HIDDEN: Final = "the run was judged on secret text that its files lack, so only its saved verdict can be trusted"
+EVIDENCE_SINCE: Final = 3
+"""Runs have had an evidence file since this trace format."""
+NO_EVIDENCE: Final = (
+    f"the version that recorded this run wrote no {EVIDENCE_FILE}, so its saved claims count as recorded;"
+    " only Skerry's own invariants were checked again"
+)
 
 
 def judge_directory(directory: Path) -> tuple[RunResult, Trace, list[str]]:
@@ -48,10 +56,15 @@ def judge_directory(directory: Path) -> tuple[RunResult, Trace, list[str]]:
         The result without a `summary`, the trace, and remarks on how the result relates to the saved one.
 
     Raises:
-        SkerryError: The evidence, the trace or the history is missing or damaged.
+        SkerryError: The evidence, the trace or the history is missing, damaged or of a newer format.
     """
-    evidence, traces = read_evidence(directory), directory / TRACE_DIRECTORY
-    trace = read_trace(traces)
+    saved, traces = read_result(directory), directory / TRACE_DIRECTORY
+    if saved is not None and traces.is_dir() and not (directory / EVIDENCE_FILE).exists():
+        trace = read_trace(traces)
+        if any(version_of(meta) < EVIDENCE_SINCE for meta in recording_metas(trace)):
+            result = with_new_violations(replace(saved, trace=str(traces)), trace)
+            return result, trace, [NO_EVIDENCE, *_differences(result, saved)]
+    evidence, trace = read_evidence(directory), read_trace(traces)
     ops = read_own_history(directory / CLIENTS_FILE) if evidence.system else []
     try:
         result = judge_run(evidence, trace, ops, str(traces))
@@ -63,18 +76,23 @@ def judge_directory(directory: Path) -> tuple[RunResult, Trace, list[str]]:
     if evidence.check is not None and result.started_s is not None:
         result = with_check(result, evidence.check)
         remarks.append("expect.check was not run again; its recorded outcome counts")
-    saved = read_result(directory)
+    if saved is not None:
+        result, kept = with_saved_claims(result, saved)
+        if kept:
+            remarks.append(f"these claims cannot be decided again, and count as recorded: {', '.join(kept)}")
     if evidence.has_secrets and (saved is None or _statuses(saved) != _statuses(result)):
         excused = [claim.excused(HIDDEN) for claim in result.claims]
         result = result.with_claims([Claim(HARNESS, "validity", "undecided", HIDDEN), *excused])
+    return result, trace, [*remarks, *_differences(result, saved)]
+
+
+def _differences(result: RunResult, saved: RunResult | None) -> list[str]:
     if saved is None:
-        remarks.append("there is no saved result to compare with")
-    elif changed := sorted({name for name, _ in _statuses(saved) ^ _statuses(result)}):
+        return ["there is no saved result to compare with"]
+    if changed := sorted({name for name, _ in _statuses(saved) ^ _statuses(result)}):
         comparison = "is the same as" if saved.verdict == result.verdict else "differs from"
-        remarks.append(f"the verdict {comparison} the saved one, {saved.verdict}; changed claims: {', '.join(changed)}")
-    elif saved.verdict != result.verdict:
-        remarks.append(f"the verdict differs from the saved one, {saved.verdict}")
-    return result, trace, remarks
+        return [f"the verdict {comparison} the saved one, {saved.verdict}; changed claims: {', '.join(changed)}"]
+    return [] if saved.verdict == result.verdict else [f"the verdict differs from the saved one, {saved.verdict}"]
 
 
 def _statuses(result: RunResult) -> set[tuple[str, str]]:

@@ -42,7 +42,7 @@ from chaos.scenario.results import (
 from chaos.scenario.schema import PURPOSES, Scenario, builtin_scenarios
 from chaos.scenario.writer import with_secret_references
 from chaos.search.results import BASE_FILE, MINIMAL_FILE, STATE_FILE, SearchOptions, SearchState, read_state, summarize
-from chaos.search.space import Limits, Space
+from chaos.search.space import DRAW_VERSION, Limits, Space
 from chaos.trace.reader import CAPTURE_FILE
 from cluster.errors import SkerryError, UnsafePath
 from cluster.runtime.scratch import temporary_directory
@@ -82,7 +82,7 @@ from skerry.experiments.runs import (
     push_images,
     spread,
 )
-from skerry.experiments.search import SearchDirectory, base_scenario
+from skerry.experiments.search import SearchDirectory, base_scenario, check_resumable
 from skerry.experiments.signals import INTERRUPTION, deferring_signals, run_until_interrupted
 from skerry.experiments.sweep import check_metrics, default_metrics, prepare_sweep, run_sweep, table, write_sweep
 
@@ -668,7 +668,14 @@ def search_scenario(
     resume = options.resume
     time_limit_s = None if time_limit is None else _parse_time_limit(time_limit)
     if resume is not None:
-        search_options = _resumed_options(resume, trials)
+        saved, search_options = _resumed_search(resume, trials)
+        # A search without a failure is replayed if it can be, so that it is refused if its sources have changed.
+        is_only_read = saved.draw_version != DRAW_VERSION and search_options == saved.options
+        if saved.phase == "done" and (saved.finding is not None or is_only_read):
+            progress("this search has finished, so its result is only shown again")
+            return _report_search(saved, resume.absolute(), options.output)
+        with _showing_results(resume.absolute(), options.output):
+            check_resumable(saved, resume)
         options = replace(options, backend=search_options.backend, images=search_options.images)
         experiment = prepare(str(resume.absolute() / BASE_FILE), options.overrides(), options.backend)
         images = (printable(f"reads the image {image} from this machine") for image in options.images)
@@ -702,19 +709,30 @@ def search_scenario(
     cluster = "the running cluster" if runner.reuses_cluster else "a new cluster for each run"
     progress(f"search {directory}: backend {options.backend}, {cluster}; faults: {', '.join(space.kinds)}")
     search = SearchDirectory(directory, base, search_options, space, runner, placement, progress)
-    try:
+    with _showing_results(directory, options.output):
         search.run(time_limit_s)
+    options.show_in_dashboard(directory, f"{base.name}-search")
+    return _report_search(search.state, directory, options.output)
+
+
+@contextlib.contextmanager
+def _showing_results(directory: Path, output: str) -> Iterator[None]:
+    """Print the saved results of a search if it is interrupted, or cannot go on."""
+    try:
+        yield
     except (KeyboardInterrupt, SkerryError):
-        if (saved := read_state(directory)) is not None and options.output != "json":
+        if (saved := read_state(directory)) is not None and output != "json":
             _print_search(saved, directory)
         raise
-    options.show_in_dashboard(directory, f"{base.name}-search")
-    if options.output == "json":
-        state = search.state
+
+
+def _report_search(state: SearchState, directory: Path, output: str) -> int:
+    """Print the result of a search, and return the exit code."""
+    if output == "json":
         print_json({"outcome": state.outcome, **msgspec.to_builtins(state), **_search_files(directory)})
     else:
-        _print_search(search.state, directory)
-    return EXIT_BY_OUTCOME[search.state.outcome]
+        _print_search(state, directory)
+    return EXIT_BY_OUTCOME[state.outcome]
 
 
 def _parse_time_limit(text: str) -> float:
@@ -725,8 +743,12 @@ def _parse_time_limit(text: str) -> float:
     return float(found[1]) * {"s": 1, "m": 60, "h": 3600}[found[2]]
 
 
-def _resumed_options(directory: Path, trials: int) -> SearchOptions:
-    """Return the options of an earlier search. Raise a SkerryError if there is none, or the command contradicts it."""
+def _resumed_search(directory: Path, trials: int) -> tuple[SearchState, SearchOptions]:
+    """Return the state of an earlier search, and the options with which it goes on.
+
+    Raises:
+        SkerryError: There is no such search, or the command contradicts it.
+    """
     context = click.get_current_context()
     sources = {parameter: context.get_parameter_source(parameter.name or "") for parameter in context.command.params}
     given = [parameter for parameter, source in sources.items() if source is ParameterSource.COMMANDLINE]
@@ -735,13 +757,11 @@ def _resumed_options(directory: Path, trials: int) -> SearchOptions:
         raise UsageError(f"{fixed[0]} cannot be combined with --resume", hint="omit it; the search remembers its own")
     if (saved := read_state(directory)) is None:
         raise SearchInvalid(f"{directory} has no readable {STATE_FILE}", hint="pass the directory of a search")
-    if saved.phase == "done" and saved.finding is not None:
-        progress("this search has finished, so its result is only shown again")
     if "trials" not in (parameter.name for parameter in given):
-        return saved.options
+        return saved, saved.options
     if trials < saved.trials:
         raise UsageError(f"the search has already run {saved.trials} trials", hint="--trials counts those too")
-    return replace(saved.options, trials=trials)
+    return saved, replace(saved.options, trials=trials)
 
 
 def _search_files(directory: Path) -> dict[str, str]:
@@ -754,7 +774,7 @@ def _print_search(state: SearchState, directory: Path) -> None:
     print(f"{state.scenario}: {headline}")
     for line in (*details, *(f"{name}: {path}" for name, path in _search_files(directory).items())):
         print(f"  {line}")
-    if state.phase != "done":
+    if state.phase != "done" and state.draw_version == DRAW_VERSION:
         print(f"  to continue: skerry chaos search --resume {directory}")
 
 

@@ -13,7 +13,7 @@ import click
 from chaos.errors import BreakUnknown
 from chaos.search.results import describe_step
 from chaos.simulation.fuzz.campaign import Campaign, RunOptions, parse_faults
-from chaos.simulation.fuzz.report import Report, SeedResult, format_report
+from chaos.simulation.fuzz.report import Report, format_report
 from chaos.simulation.fuzz.run import runner
 from chaos.simulation.mutations import MUTATIONS, find_mutations
 from skerry.cli.common import output_option, prepare_trace_dir
@@ -23,7 +23,7 @@ from skerry.cli.paths import OUTPUT_DIRECTORY
 from skerry.errors import FAILED, INTERRUPTED, OK, UNKNOWN, UsageError
 from skerry.experiments.campaign.pool import count_cores
 from skerry.experiments.campaign.record import check_not_started, open_campaign
-from skerry.experiments.campaign.seeds import Seeds
+from skerry.experiments.campaign.seeds import SEED_FORMAT, Seeds
 from skerry.experiments.campaign.workers import Placement
 from skerry.experiments.signals import deferring_signals
 
@@ -140,7 +140,7 @@ def sim(
                 check_not_started(directory)
                 prepare_trace_dir(directory)
             inputs = (first, len(chosen), compare, overrides, shrink_trials, fail_fast)
-            record = stack.enter_context(open_campaign(directory, inputs, SeedResult, is_resumed=resume is not None))
+            record = stack.enter_context(open_campaign(directory, inputs, SEED_FORMAT, is_resumed=resume is not None))
         trials = stack.enter_context(Seeds(placement.connect((), progress), record, progress))
         campaign = Campaign(
             trials.execute,

@@ -17,7 +17,7 @@ from chaos.scenario.results import REPORT_FILE, RunResult
 from chaos.trace.reader import CAPTURE_FILE
 from chaos.trace.sentence import pluralise
 from chaos.verdict.claims import Claim
-from skerry.cli.common import output_option, print_findings, verbose_option
+from skerry.cli.common import describe_lacking, output_option, print_findings, verbose_option
 from skerry.cli.output import escape_controls, print_json, print_table, progress
 from skerry.errors import FAILED, OK, UNKNOWN
 
@@ -32,7 +32,8 @@ def judge_saved_run(directory: Path, verbose: bool, output: str) -> int:
     """Decide the verdict of the run in DIRECTORY again, without a cluster.
 
     It applies this version's rules to the saved trace, history and evidence, and says if the verdict differs from the
-    saved one. It changes no file, and does not run the scenario's check again.
+    saved one. It changes no file, and does not run the scenario's check again. In a run of an older version, a claim
+    that cannot be decided again keeps its saved result.
 
     Exit codes: 0 all claims held; 1 one was violated; 6 one could not be decided.
 
@@ -48,6 +49,8 @@ def judge_saved_run(directory: Path, verbose: bool, output: str) -> int:
         print_json(msgspec.to_builtins(result))
     else:
         print_result(result, verbose=verbose)
+    if output == "json" or not verbose:  # --verbose lists them with the other invariants
+        remarks += describe_lacking(result.invariants)
     for remark in remarks:
         progress(remark)
     return EXIT_BY_VERDICT[result.verdict]

@@ -20,7 +20,7 @@ from agents.sandboxer.drivers.process import DEFAULT_PATH
 from chaos.params import secrets_of
 from chaos.redaction import hiding, private_history_file
 from chaos.scenario.live import ConvertedSystem, new_run_id
-from chaos.scenario.results import RunResult, prepare_run_directory, write_result
+from chaos.scenario.results import RESULT_FORMAT, RunResult, prepare_run_directory, write_result
 from chaos.scenario.runner import Progress, no_progress
 from chaos.scenario.writer import format_scenario
 from chaos.verdict.claims import CHECK, Claim
@@ -334,7 +334,7 @@ class RunSeries(Struct, frozen=True):
             return PlannedRun(variants[key[0]], key[1], variant=key[0])
 
         with (
-            open_campaign(self.directory, inputs, RunResult, is_resumed=self.is_resumed) as record,
+            open_campaign(self.directory, inputs, RESULT_FORMAT, is_resumed=self.is_resumed) as record,
             ScenarioRuns(self.runner, self.placement, variants, plan, self.directory, say) as runs,
             contextlib.suppress(KeyboardInterrupt),  # the caller reports the runs so far
         ):

@@ -5,14 +5,18 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Iterable
 from pathlib import Path
+from typing import Final
 
 from msgspec import Struct
 
 from chaos.simulation.fuzz.campaign import SeedRun
 from chaos.simulation.fuzz.report import SeedResult
 from chaos.simulation.fuzz.run import runner
+from cluster.serialization.stored import StoredFormat
 from skerry.experiments.campaign.pool import Pace, TrialPool, Workers
 from skerry.experiments.campaign.record import Record
+
+SEED_FORMAT: Final = StoredFormat(SeedResult, 1)
 
 
 class SeedTask(Struct, frozen=True):

@@ -6,17 +6,19 @@ import contextlib
 import hashlib
 import os
 import shlex
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
-import msgspec
+from msgspec import Struct
 from msgspec.structs import replace
 
 from chaos.params import secrets_of
 from chaos.redaction import hide, hiding
 from chaos.scenario.schema import Scenario
 from cluster.runtime.files import replace_file
+from cluster.serialization.decoding import DECODE_ERRORS
+from cluster.serialization.stored import UNNUMBERED, StoredFormat
 from scheduler.jobspec.images import image_requests
 from skerry.dev.build import build_images
 from skerry.dev.push import describe_content
@@ -24,6 +26,19 @@ from skerry.errors import UsageError
 from skerry.experiments.runs import Experiment
 
 SOURCES_FILE: Final = "sources.json"
+
+
+class _Sources(Struct, frozen=True):
+    """For each experiment, the digests of its sources by name."""
+
+    digests: list[dict[str, str]]
+
+
+def _upgrade(document: Any, found: int) -> Any:
+    return {"digests": document} if found == UNNUMBERED else document  # 0.4.0 wrote only the list
+
+
+_SOURCES_FORMAT: Final = StoredFormat(_Sources, 1, _upgrade)
 
 
 def map_files(scenario: Scenario, change: Callable[[str], str]) -> Scenario:
@@ -66,12 +81,12 @@ def check_sources(
     digests = [_digests(experiment, images, say) for experiment in experiments]
     path = directory / SOURCES_FILE
     if not path.exists():
-        replace_file(path, msgspec.json.format(msgspec.json.encode(digests)) + b"\n")
+        replace_file(path, _SOURCES_FORMAT.encode_indented(_Sources(digests)))
         return
     hint = f"start a new campaign; or remove {path}, if the earlier results still apply"
     try:
-        saved = msgspec.json.decode(path.read_bytes(), type=list[dict[str, str]])
-    except (OSError, msgspec.MsgspecError) as error:
+        saved = _SOURCES_FORMAT.decode(path.read_bytes(), path).digests
+    except (OSError, *DECODE_ERRORS) as error:
         raise UsageError(f"cannot read {path}: {error}", hint=hint) from None
     for before, now in zip(saved, digests, strict=False):
         # A name that is new is no change: the first run may have pulled that image.
@@ -79,7 +94,7 @@ def check_sources(
             raise UsageError(f"{changed[0]} has changed since the campaign began", hint=hint)
 
 
-def _digests(experiment: Experiment, images: Sequence[str], say: Callable[[str], None]) -> Mapping[str, str]:
+def _digests(experiment: Experiment, images: Sequence[str], say: Callable[[str], None]) -> dict[str, str]:
     """Return a digest for each source, by a name for messages. Secrets may change, and a digest could reveal one."""
     with hiding(secrets_of(experiment.scenario.params).values()):
         bundles = experiment.scenario.bundles().values()

@@ -196,5 +196,5 @@ def test_simulated_run_gets_the_same_result_after_a_move(tmp_path, judge, monkey
     expected = json.loads((moved / "result.json").read_bytes())
     assert expected["interrupted"] == is_interrupted
     paths = {"trace": str(moved / "trace"), "report": str(moved / "report.html")}
-    assert judge(moved)[1] == {"v": 1} | expected | paths
+    assert judge(moved)[1] | {"format": 1} == {"v": 1} | expected | paths
     assert b"swordfish" not in (moved / "evidence.json").read_bytes()
