@@ -13,6 +13,7 @@ from cluster.http.server import Call, Handler
 from scheduler.api.common import WRITE_S, Services
 from scheduler.api.endpoints.jobs import StopRequest, SubmitRequest
 from scheduler.api.security.access import check_existing_job
+from scheduler.jobspec.earlier_forms import split_forms
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model.commands import Command
 from scheduler.model.responses.jobs import JobDetail, JobWriteResponse
@@ -124,7 +125,7 @@ class ForkDispatcher:
     def _target(self, call: Call) -> tuple[str, str]:
         """Return the ID of the job that a write is about, and why it needs a quorum, or ""."""
         body, state = call.body, self._committed.state if self._service.fork is None else self._service.state
-        spec = resolve_object(body.job) if isinstance(body, SubmitRequest) else None
+        spec = resolve_object(split_forms(body.job)[0]) if isinstance(body, SubmitRequest) else None
         key = job_id(spec.workload.namespace, spec.workload.job) if spec else _job_in_path(call)
         call.caller.require_namespace(key.partition("/")[0])
         existing = state.store.jobs.get(key)

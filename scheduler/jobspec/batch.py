@@ -6,6 +6,7 @@ from itertools import pairwise
 from typing import Final
 
 import msgspec
+from msgspec import UNSET
 
 from scheduler.errors import JobFileError
 from scheduler.jobspec.schema import JobSpec
@@ -90,7 +91,7 @@ def resolve_order(spec: JobSpec) -> bool:
     """
     if spec.pod_management_policy == "Parallel":
         return False
-    surges = spec.strategy is not None and spec.strategy.rolling_update.max_surge not in (0, "0%")
+    surges = spec.strategy is not None and spec.strategy.rolling_update.max_surge not in (UNSET, 0, "0%")
     if spec.kind != "service" or spec.gang or surges:
         why = "OrderedReady needs a service that is not a gang and has no maxSurge"
         raise _error("podManagementPolicy", why, "use Parallel; for a batch job, use parallelism: 1")

@@ -78,8 +78,8 @@ _FORMATTED: Final[dict[str, tuple[str, Callable[[Any], Any]]]] = {
     "overlap": ("concurrencyPolicy", str),
 }
 """Fields with another name or unit in the job file: (name, formatter)."""
-_DERIVED: Final = ("proportions.", "drivers.", "amounts.", "naming.")
-"""Fields that follow from others that are compared."""
+_DERIVED: Final = ("proportions.", "drivers.", "amounts.", "naming.", "defaults_version.")
+"""Fields that follow from others that are compared, or show only through them."""
 
 
 def diff_jobs(before: ResolvedJob, after: ResolvedJob, *, reveal: bool = False) -> list[FieldChange]:

@@ -12,6 +12,8 @@ import msgspec
 
 from cluster.serialization.encoding import without_defaults
 from scheduler.errors import JobFileError
+from scheduler.jobspec.defaults import Defaults, current_defaults
+from scheduler.jobspec.earlier_forms import EarlierForms
 from scheduler.jobspec.parse import HINTS
 from scheduler.model.networking.catalog import NetworkPolicySpec, ServiceSpec
 from scheduler.model.networking.routes import RouteSpec
@@ -93,6 +95,9 @@ class Bundle:
     hooks: list[Hook] = field(default_factory=list)
     application: str | None = None
     """The application name that the documents imply, such as a Compose project's name."""
+    defaults: Defaults = field(default_factory=current_defaults)
+    """What the documents are translated with."""
+    earlier_forms: EarlierForms = field(default_factory=dict)
 
 
 class Fields:
@@ -103,6 +108,11 @@ class Fields:
         self._unread = dict(value)
         self._known: list[str] = []
         self._children: list[Fields] = []
+
+    @property
+    def defaults(self) -> Defaults:
+        """What to write where the document is silent."""
+        return self._bundle.defaults
 
     def get(self, key: str, kind: type[T], default: T) -> T:
         """Return the value of `key`, or `default`. A value of another type is refused."""

@@ -1,16 +1,6 @@
 """Load a job file: validate it, apply defaults and resolve it to the `ResolvedJob` that the log carries.
 
-Defaults:
-  requests           the limit, if set; else cpu 100m, memory 64Mi, pids 64
-  limits             cpu, memory: none; pids: 512, or the request if that is higher
-  restartPolicy      service: Always; batch: OnFailure, or Never with podFailurePolicy or backoffLimitPerIndex
-  backoffLimit       service: none; batch: 6 failed attempts in total, but see `_default_backoff_limit`
-  namespace, pool    default
-  strategy           service: RollingUpdate, 25% at a time, ready after 5 s, stalled after 10 min; batch: none
-  schedule           none (run once); timeZone UTC; concurrencyPolicy Forbid
-  network            bridge if the node has one, else host; bridge if a containerPort differs from its hostPort,
-                     or with ingress or egress rules
-  hostPort           dynamic; with network host, the containerPort
+The values of the defaults are in `scheduler.jobspec.defaults`.
 """
 
 from __future__ import annotations
@@ -30,6 +20,7 @@ from scheduler.jobspec.autoscaling import resolve_autoscaling
 from scheduler.jobspec.batch import resolve_batch, resolve_order
 from scheduler.jobspec.containers import check_containers, expects_exclusive_cpus, share_resources, total_amounts
 from scheduler.jobspec.cron import resolve_schedule
+from scheduler.jobspec.defaults import Defaults, current_defaults
 from scheduler.jobspec.health import check_health
 from scheduler.jobspec.hostname_label import rename_hostname_label
 from scheduler.jobspec.images import check_images
@@ -43,9 +34,7 @@ from scheduler.jobspec.schema import (
     LimitSet,
     Requests,
     Resources,
-    RollingUpdate,
     Strategy,
-    default_min_ready_s,
 )
 from scheduler.jobspec.storage import check_storage
 from scheduler.jobspec.timing import check_realtime_cpu, realtime_millicores, resolve_timing, times_as_text
@@ -94,7 +83,7 @@ from scheduler.model.units import (
 )
 
 
-def resolve_proportions(spec: JobSpec) -> Proportions:
+def resolve_proportions(spec: JobSpec, defaults: Defaults) -> Proportions:
     """Return the limits that depend on the number of replicas.
 
     Raises:
@@ -111,64 +100,74 @@ def resolve_proportions(spec: JobSpec) -> Proportions:
         )
     if spec.kind == "batch" or strategy.type == "Recreate":
         return Proportions(None, 0, 0, *limits)
-    pace = strategy.rolling_update
-    return Proportions(pace.max_unavailable, pace.max_surge, strategy.canary, *limits)
+    return Proportions(*_pace(spec, defaults), strategy.canary, *limits)
 
 
-DEFAULT_PROGRESS_DEADLINE_S: Final = 600
+def _pace(spec: JobSpec, defaults: Defaults) -> tuple[int | str, int | str]:
+    """Return ``maxUnavailable`` and ``maxSurge`` with their defaults."""
+    written = (spec.strategy or Strategy()).rolling_update
+    unavailable = defaults.max_unavailable if written.max_unavailable is UNSET else written.max_unavailable
+    if written.max_surge is not UNSET:
+        return unavailable, written.max_surge
+    can_surge = not _surge_conflict(spec) and spec.pod_management_policy != "OrderedReady"
+    return unavailable, defaults.max_surge if can_surge else 0
 
 
-def resolve_update(spec: JobSpec) -> UpdatePolicy:
+def resolve_update(spec: JobSpec, defaults: Defaults) -> UpdatePolicy:
     """Resolve the update strategy's units and defaults. `scaled` adds the limits that depend on the replicas.
 
     Raises:
         JobFileError: A field would have no effect, or the progress deadline can never be met.
     """
-    _check_strategy(spec)
+    _check_strategy(spec, defaults)
     strategy = spec.strategy or Strategy()
     if spec.kind == "batch" or strategy.type == "Recreate":
         return AT_ONCE
-    ready_s = default_min_ready_s(spec) if spec.min_ready_seconds is None else spec.min_ready_seconds
-    deadline_s = spec.progress_deadline_seconds or DEFAULT_PROGRESS_DEADLINE_S
+    default_ready_s = 0 if spec.readiness_probe else defaults.min_ready_s
+    ready_s = default_ready_s if spec.min_ready_seconds is None else spec.min_ready_seconds
+    deadline_s = spec.progress_deadline_seconds or defaults.progress_deadline_s
     if deadline_s <= ready_s:
         raise JobFileError(
             f"progressDeadlineSeconds ({deadline_s}) must be greater than minReadySeconds ({ready_s})",
             hint="a rollout would always stall: allow for minReadySeconds plus the startup time",
             field="progressDeadlineSeconds",
         )
-    _check_surge(spec, strategy.rolling_update)
+    _check_surge(spec, *_pace(spec, defaults))
+    default_rollback = defaults.auto_rollback and strategy.type == "RollingUpdate"
     return UpdatePolicy(
         ready_ms=ready_s * 1000,
         deadline_ms=deadline_s * 1000,
-        auto_rollback=strategy.auto_rollback,
+        auto_rollback=default_rollback if strategy.auto_rollback is UNSET else strategy.auto_rollback,
         on_delete=strategy.type == "OnDelete",
     )
 
 
-def _check_surge(spec: JobSpec, pace: RollingUpdate) -> None:
-    if pace.max_surge in (0, "0%"):
-        if pace.max_unavailable in (0, "0%"):
+def _check_surge(spec: JobSpec, max_unavailable: int | str, max_surge: int | str) -> None:
+    if max_surge in (0, "0%"):
+        if max_unavailable in (0, "0%"):
             raise JobFileError(
                 "maxUnavailable and maxSurge are both 0, so no allocation could ever be replaced",
                 hint="set maxSurge: 1 to start each replacement first",
                 field="strategy.rollingUpdate.maxUnavailable",
             )
-        return
-    conflicts = {
-        "a local volume, which an additional allocation cannot share": has_local_volumes(spec),
-        "a gang, whose size is fixed": spec.gang,
-        f"kind {spec.kind}": spec.kind != "service",
-    }
-    for conflict, applies in conflicts.items():
-        if applies:
-            raise JobFileError(
-                f"maxSurge cannot be used with {conflict}",
-                hint="leave maxSurge out, and use maxUnavailable",
-                field="strategy.rollingUpdate.maxSurge",
-            )
+    elif conflict := _surge_conflict(spec):
+        raise JobFileError(
+            f"maxSurge cannot be used with {conflict}",
+            hint="leave maxSurge out, and use maxUnavailable",
+            field="strategy.rollingUpdate.maxSurge",
+        )
 
 
-def _check_strategy(spec: JobSpec) -> None:
+def _surge_conflict(spec: JobSpec) -> str:
+    """Return what keeps the job from having an additional allocation, or ""."""
+    if has_local_volumes(spec):
+        return "a local volume, which an additional allocation cannot share"
+    if spec.gang:
+        return "a gang, whose size is fixed"
+    return "" if spec.kind == "service" else f"kind {spec.kind}"
+
+
+def _check_strategy(spec: JobSpec, defaults: Defaults) -> None:
     fields = {
         "strategy": spec.strategy,
         "minReadySeconds": spec.min_ready_seconds,
@@ -189,10 +188,12 @@ def _check_strategy(spec: JobSpec) -> None:
             hint="use type: Recreate",
             field="strategy.type",
         )
+    pace = strategy.rolling_update
+    sets_pace = pace.max_unavailable not in (UNSET, defaults.max_unavailable) or pace.max_surge not in (UNSET, 0)
     rolling_only = {
         "canary": strategy.canary,
-        "auto_rollback": strategy.auto_rollback,
-        "rollingUpdate": strategy.type == "Recreate" and strategy.rolling_update != RollingUpdate(),
+        "auto_rollback": strategy.auto_rollback is True,
+        "rollingUpdate": strategy.type == "Recreate" and sets_pace,
     }
     for name, value in rolling_only.items():
         if value and strategy.type != "RollingUpdate":
@@ -205,11 +206,6 @@ def _check_strategy(spec: JobSpec) -> None:
 
 
 IO_BPS_MIN: Final = 4096
-DEFAULT_CPU_MILLICORES: Final = 100
-DEFAULT_MEMORY_BYTES: Final = 64 << 20
-DEFAULT_PIDS: Final = 64
-DEFAULT_PIDS_LIMIT: Final = 512
-DEFAULT_BACKOFF_LIMIT: Final = {"service": -1, "system": -1, "batch": 6}
 TEXT_BYTES_MAX: Final = 128 << 10
 """Limit on command and environment together. It equals the kernel's limit for a single argument."""
 
@@ -251,12 +247,13 @@ def resolve_object(value: object) -> ResolvedJob:
     return resolve(job_from_object(value))
 
 
-def resolve(spec: JobSpec) -> ResolvedJob:
-    """Convert units, apply defaults and check the rules that span several fields.
+def resolve(spec: JobSpec, defaults: Defaults | None = None) -> ResolvedJob:
+    """Convert units, apply `defaults` or else the current ones, and check the rules that span several fields.
 
     Raises:
         JobFileError: A rule is violated.
     """
+    defaults = defaults or current_defaults()
     spec = rename_hostname_label(spec)
     _check_command(spec)
     _check_system(spec)
@@ -267,7 +264,7 @@ def resolve(spec: JobSpec) -> ResolvedJob:
     network = resolve_network(spec)
     check_storage(spec)
     check_health(spec)
-    amounts, total = _resolve_resources(spec)
+    amounts, total = _resolve_resources(spec, defaults)
     batch = resolve_batch(spec)
     policy = spec.restart_policy or _default_policy(spec.kind, batch)
     _check_policy(spec, policy, batch)
@@ -288,7 +285,7 @@ def resolve(spec: JobSpec) -> ResolvedJob:
         naming=spec.kubernetes_kind if spec.kubernetes_kind in ("Pod", "StatefulSet") else None,
         **asdict(network),
     )
-    backoff = _default_backoff_limit(spec, policy) if spec.backoff_limit is None else spec.backoff_limit
+    backoff = _default_backoff_limit(spec, policy, defaults) if spec.backoff_limit is None else spec.backoff_limit
     ingress, egress = resolve_network_rules(spec)
     dependencies, only_started = _dependencies(spec)
     requested = spec.resources.requests
@@ -304,7 +301,7 @@ def resolve(spec: JobSpec) -> ResolvedJob:
         node_selector=_node_selector(spec.node_selector, workload.task),
         tolerations=spec.tolerations,
         rules=with_drivers(spec, resolve_rules(spec, is_denied_exclusive_cpus=expects_exclusive_cpus(spec, amounts))),
-        update=resolve_update(spec),
+        update=resolve_update(spec, defaults),
         gpu_thousandths=_parse_quantity(requested.gpu, "resources.requests.gpu", parse_gpu_thousandths),
         preemption=spec.preemption_policy or ("Never" if spec.consistency == "available" else "PreemptLowerPriority"),
         gang=spec.gang,
@@ -313,7 +310,7 @@ def resolve(spec: JobSpec) -> ResolvedJob:
         extended=dict(sorted(requested.extended.items())),
         pool=spec.pool,
         profile=spec.scheduler_name or "",
-        proportions=resolve_proportions(spec),
+        proportions=resolve_proportions(spec, defaults),
         depends_on=dependencies,
         depends_on_start=only_started,
         ingress=ingress,
@@ -324,6 +321,7 @@ def resolve(spec: JobSpec) -> ResolvedJob:
         batch=batch,
         ordered=resolve_order(spec),
         keep_replicas=spec.keep_replicas,
+        defaults_version=defaults.version,
         **asdict(resolve_timing(spec)),
     )
     job = scaled(job, spec.count)
@@ -338,14 +336,14 @@ def resolve(spec: JobSpec) -> ResolvedJob:
     return job
 
 
-def _resolve_resources(spec: JobSpec) -> tuple[tuple[ContainerAmounts, ...], ContainerAmounts]:
+def _resolve_resources(spec: JobSpec, defaults: Defaults) -> tuple[tuple[ContainerAmounts, ...], ContainerAmounts]:
     """Return the resources of each container, and the total that one allocation needs on its node.
 
     The first is empty if the main container's resources are the only ones.
     """
-    main = _amounts("", spec.resources, reserved_millicores=realtime_millicores(spec))
+    main = _amounts("", spec.resources, defaults, reserved_millicores=realtime_millicores(spec))
     check_function(spec, main.memory_bytes)
-    amounts = _container_amounts(spec, main)
+    amounts = _container_amounts(spec, main, defaults)
     total = total_amounts(spec, amounts) if amounts else main
     if spec.pod_resources:
         return share_resources(spec, amounts, total, _pod_amounts(spec.pod_resources))
@@ -549,7 +547,7 @@ def _check_command(spec: JobSpec) -> None:
         )
 
 
-def _amounts(name: str, resources: Resources, *, reserved_millicores: int = 0) -> ContainerAmounts:
+def _amounts(name: str, resources: Resources, defaults: Defaults, *, reserved_millicores: int = 0) -> ContainerAmounts:
     """Return one container's requests and limits. A missing request is the limit, if there is one, as in Kubernetes.
 
     The main container's `name` is "". `reserved_millicores` is its real-time reservation, which the request must cover.
@@ -557,13 +555,13 @@ def _amounts(name: str, resources: Resources, *, reserved_millicores: int = 0) -
     requested, limited = resources.requests, resources.limits
     limit_cpu = _cpu(limited.cpu, "limits")
     limit_memory = _memory(limited.memory, "limits")
-    cpu = _cpu(requested.cpu, "requests") or limit_cpu or max(reserved_millicores, DEFAULT_CPU_MILLICORES)
+    cpu = _cpu(requested.cpu, "requests") or limit_cpu or max(reserved_millicores, defaults.cpu_millicores)
     check_realtime_cpu(reserved_millicores, cpu)
-    memory = _memory(requested.memory, "requests") or limit_memory or DEFAULT_MEMORY_BYTES
+    memory = _memory(requested.memory, "requests") or limit_memory or defaults.memory_bytes
     # PIDs are the exception: their limit only ever lowers the default request.
-    default_pids = min(limited.pids, DEFAULT_PIDS) if requested.pids is None and limited.pids else DEFAULT_PIDS
+    default_pids = min(limited.pids, defaults.pids) if requested.pids is None and limited.pids else defaults.pids
     pids = requested.pids or default_pids
-    limit_pids = limited.pids or max(DEFAULT_PIDS_LIMIT, pids)
+    limit_pids = limited.pids or max(defaults.pids_limit, pids)
     _check_within_limit("cpu", cpu, limit_cpu, format_cpu)
     _check_within_limit("memory", memory, limit_memory, format_memory)
     _check_within_limit("pids", pids, limit_pids, str)
@@ -574,7 +572,7 @@ def _amounts(name: str, resources: Resources, *, reserved_millicores: int = 0) -
     return ContainerAmounts(name, limits, cpu, memory, pids, storage)
 
 
-def _container_amounts(spec: JobSpec, main: ContainerAmounts) -> tuple[ContainerAmounts, ...]:
+def _container_amounts(spec: JobSpec, main: ContainerAmounts, defaults: Defaults) -> tuple[ContainerAmounts, ...]:
     """Return `Workload.amounts`. An init container without an entry uses the main container's."""
     others = []
     for prefix, container in containers_of(spec).items():
@@ -585,7 +583,7 @@ def _container_amounts(spec: JobSpec, main: ContainerAmounts) -> tuple[Container
         given = container.resources or ContainerResources()
         resources = Resources(Requests(**asdict(given.requests)), LimitSet(**asdict(given.limits)))
         try:
-            others.append(_amounts(container.name, resources))
+            others.append(_amounts(container.name, resources, defaults))
         except JobFileError as error:
             field = f"{prefix}{error.details['field']}"
             raise JobFileError(f"{prefix}{error.message}", hint=error.hint, field=field) from None
@@ -679,13 +677,14 @@ def _parse_quantity(text: str | None, field: str, parse: Any) -> int:
         raise JobFileError(f"{field}: {error}", hint=error.hint, field=field) from None
 
 
-def _default_backoff_limit(spec: JobSpec, policy: RestartPolicy) -> int:
+def _default_backoff_limit(spec: JobSpec, policy: RestartPolicy, defaults: Defaults) -> int:
     """Return the ``backoffLimit`` of a job that sets none, or -1 for no limit.
 
     A job needs none if each index has its own. Nor does one that only says Never: like a Pod, it is not retried.
     """
     is_pod = policy is RestartPolicy.NEVER and spec.pod_failure_policy is None
-    return -1 if is_pod or spec.backoff_limit_per_index is not None else DEFAULT_BACKOFF_LIMIT[spec.kind]
+    has_limit = spec.kind == "batch" and not is_pod and spec.backoff_limit_per_index is None
+    return defaults.batch_backoff_limit if has_limit else -1
 
 
 def _default_policy(kind: str, batch: BatchRules) -> RestartPolicy:

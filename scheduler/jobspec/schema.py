@@ -1,6 +1,7 @@
 """The job file schema: fields, limits and defaults as users write them.
 
 Fields that mean the same as in Kubernetes have Kubernetes' names. Fields specific to Skerry use snake case.
+To change a default, see `scheduler.jobspec.defaults`.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ PREFERRED: Final = "preferredDuringSchedulingIgnoredDuringExecution"
 ENV_NAME_PATTERN: Final = r"^[A-Za-z_][-.A-Za-z0-9_]*$(?!\n)"
 ENV_NAME_MAX: Final = 256
 DEFAULT_MIN_READY_S: Final = 5
-"""Default of ``minReadySeconds`` without a readiness probe."""
+"""``minReadySeconds`` of a job without rolling updates or a readiness probe. Jobs do not store it, so it is a rule."""
 QUANTITY_RANGES: Final = {
     "cpu": (0.001, CPU_MILLICORES_MAX // 1000),
     "memory": (1, MEMORY_BYTES_MAX),
@@ -164,13 +165,16 @@ JobReference = Annotated[
 class RollingUpdate(Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
     """How many allocations may be unavailable or additional during an update or a drain."""
 
-    max_unavailable: Annotated[int, Meta(ge=0, le=REPLICAS_MAX)] | Percentage = "25%"
+    max_unavailable: Annotated[int, Meta(ge=0, le=REPLICAS_MAX)] | Percentage | UnsetType = UNSET
     """A number, or a percentage of the replicas. It is rounded down, but to at least 1 without `maxSurge`.
 
-    For a system job, it is rounded up.
+    For a system job, it is rounded up. Default: 25%.
     """
-    max_surge: Annotated[int, Meta(ge=0, le=REPLICAS_MAX)] | Percentage = 0
-    """How many additional allocations may start before old ones stop: a number, or a percentage (rounded up)."""
+    max_surge: Annotated[int, Meta(ge=0, le=REPLICAS_MAX)] | Percentage | UnsetType = UNSET
+    """How many additional allocations may start before old ones stop: a number, or a percentage (rounded up).
+
+    Default: 0.
+    """
 
 
 class Strategy(Struct, frozen=True, forbid_unknown_fields=True):
@@ -185,8 +189,8 @@ class Strategy(Struct, frozen=True, forbid_unknown_fields=True):
     """The pace of a rolling update. With `OnDelete`, that of restarts and drains."""
     canary: Annotated[int, Meta(ge=0, le=REPLICAS_MAX)] = 0
     """Replace this many allocations first, then wait until the revision is promoted."""
-    auto_rollback: bool = False
-    """Roll back if no allocation becomes ready within the progress deadline."""
+    auto_rollback: bool | UnsetType = UNSET
+    """Roll back if no allocation becomes ready within the progress deadline. Default: false."""
 
 
 class DisruptionBudget(Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):

@@ -13,7 +13,7 @@ from ipaddress import IPv4Network
 from typing import Annotated, Final, Literal
 
 from msgspec import UNSET, Meta, Struct, UnsetType, field
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from cluster.config.quantities import UnitError
 from cluster.runtime.exits import Exit as Exit  # defined there because the sandboxer cannot import this package
@@ -522,6 +522,8 @@ class Proportions(Struct, frozen=True, gc=False, array_like=True):
     budget_unavailable_max: Share | None = None
 
 
+FIRST_DEFAULTS_VERSION: Final = 1
+
 _SETTINGS: dict[str, object] = {
     "replicas": 0,
     "priority": 0,
@@ -541,12 +543,19 @@ _SETTINGS: dict[str, object] = {
     "estimate_ms": 0,
     "deadline_after_ms": 0,
     "deadline_at_ms": 0,
+    "defaults_version": FIRST_DEFAULTS_VERSION,
 }
 """The fields of a job that can change without restarting attempts, each with a neutral value."""
+_DIGEST_FIELDS_MIN: Final = 36
+"""The number of fields that a job had in 0.4.0."""
 
 
 class ResolvedJob(Struct, frozen=True, gc=False, array_like=True):
-    """A job with its defaults applied and units converted, as `SubmitJob` carries it."""
+    """A job with its defaults applied and units converted, as `SubmitJob` carries it.
+
+    The default of a field, here or in a nested struct, is what a stored job means by leaving the field out. It never
+    changes. The defaults that users see are in `scheduler.jobspec.defaults`.
+    """
 
     workload: Workload
     replicas: Annotated[int, Meta(ge=0, le=REPLICAS_MAX)]
@@ -606,6 +615,8 @@ class ResolvedJob(Struct, frozen=True, gc=False, array_like=True):
     """Whether each allocation of a service starts only after the earlier ones are ready."""
     keep_replicas: bool = False
     """Whether a submission keeps the count of a service that has this setting too."""
+    defaults_version: int = FIRST_DEFAULTS_VERSION
+    """The version of the defaults that it was resolved with. Only the API reads it, when a file is submitted again."""
 
     @property
     def attempt_policy(self) -> RestartPolicy:
@@ -660,6 +671,18 @@ class ResolvedJob(Struct, frozen=True, gc=False, array_like=True):
         """Return the specification without the fields that can change without restarting attempts."""
         batch = replace(self.batch, parallelism=None, job_timeout_seconds=None)
         return replace(self, batch=batch, **_SETTINGS)
+
+    def digest_fields(self) -> tuple[object, ...]:
+        """Return the fields to hash. A field that was appended after 0.4.0 is left out while it has its default.
+
+        Digests are stored, such as those of requests, so a new field must not change the digest of an existing job.
+        """
+        values = astuple(self)
+        defaults = self.__struct_defaults__
+        count = len(values)
+        while count > _DIGEST_FIELDS_MIN and values[count - 1] == defaults[count - 1 - len(values)]:
+            count -= 1
+        return values[:count]
 
     def is_grouped_with(self, other: ResolvedJob) -> bool:
         """Return whether the affinity and spread rules of other workloads cannot tell two revisions apart."""

@@ -151,7 +151,7 @@ def _run_build(command: list[str], *, is_quiet: bool = False) -> None:
 
 def containers_of(jobs: Iterable[Json]) -> list[Json]:
     """Return the jobs and their other containers: everything that can name an image."""
-    return [part for job in jobs for part in (job, *job.get("initContainers", ()), *job.get("containers", ()))]
+    return [part for job in jobs for part in (job, *(job.get("initContainers") or ()), *(job.get("containers") or ()))]
 
 
 @cache  # a sweep asks before each run, and even a failure can take minutes

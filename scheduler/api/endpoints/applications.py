@@ -24,6 +24,7 @@ from scheduler.api.common import READ_S, WRITE_S, read_page, visible
 from scheduler.api.endpoints.catalog import backend_warnings
 from scheduler.api.endpoints.jobs import SUMMARY_ALLOCATIONS, JobHandlers
 from scheduler.api.endpoints.profiles import check_profile
+from scheduler.api.endpoints.resubmission import resolve_submission
 from scheduler.api.endpoints.transactions import AtomicJob
 from scheduler.api.heavy_reads import run_cancellable
 from scheduler.api.security.access import admitted_job
@@ -32,7 +33,6 @@ from scheduler.errors import ApplicationNotFound, CommandRejected
 from scheduler.explain.preflight import Intent, Step, naming, run_preflight
 from scheduler.jobspec.cron import check_fires
 from scheduler.jobspec.network import resolve_network_policy
-from scheduler.jobspec.resolve import resolve_object
 from scheduler.jobspec.routes import RouteDocument, parse_route
 from scheduler.model import commands
 from scheduler.model.applications import APPLICATION_PATTERN, ApplicationId, Member
@@ -238,7 +238,7 @@ class ApplicationHandlers(JobHandlers):
             yield commands.PutService(service)
         for item in body.jobs:
             with _about(Member("job", *_names(item.job))):
-                job = resolve_object(item.job)
+                job = resolve_submission(caller, services.state.store, item.job)
                 check_fires(job.cron, services.wall_ms())
                 check_profile(job, services.state.profiles)
                 job = admitted_job(caller, services.state.store, job)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import itertools
 import re
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import cache
 from typing import Annotated, Any, cast
@@ -33,6 +33,7 @@ from scheduler.api.common import (
     visible,
 )
 from scheduler.api.endpoints.profiles import check_profile
+from scheduler.api.endpoints.resubmission import has_earlier_defaults, resolve_submission
 from scheduler.api.heavy_reads import encode_in_thread, run_cancellable
 from scheduler.api.security.access import (
     HIDDEN,
@@ -59,9 +60,10 @@ from scheduler.explain.placement import (
 )
 from scheduler.explain.reasons import describe_restarting
 from scheduler.explain.rollouts import describe_wait
+from scheduler.jobspec import earlier_forms
 from scheduler.jobspec.cron import check_fires
+from scheduler.jobspec.defaults import current_defaults
 from scheduler.jobspec.export import export_job
-from scheduler.jobspec.resolve import resolve_object
 from scheduler.model.commands import PromoteJob, PurgeJob, RestartJob, ScaleJob, StopJob, SubmitJob
 from scheduler.model.containers.task import Task
 from scheduler.model.lifecycle import JobState
@@ -80,7 +82,15 @@ from scheduler.model.responses.jobs import (
 )
 from scheduler.model.responses.plan import JobPlan
 from scheduler.model.timeouts import DRY_RUN_S
-from scheduler.model.types import NAME_PATTERN, NO_CRON, REPLICAS_MAX, RequestId, ResolvedJob, job_id
+from scheduler.model.types import (
+    FIRST_DEFAULTS_VERSION,
+    NAME_PATTERN,
+    NO_CRON,
+    REPLICAS_MAX,
+    RequestId,
+    ResolvedJob,
+    job_id,
+)
 from scheduler.replication.proposals import Applied
 from scheduler.state.apply.jobs import pinning
 from scheduler.state.apply.jobs.dependencies import failed_dependency
@@ -95,7 +105,7 @@ INLINE_MAX = 256
 SUMMARY_ALLOCATIONS = 200
 """This many allocations double the work of summarizing a job."""
 JobObject = Annotated[dict[str, Any], Meta(extra_json_schema={"$ref": "#/components/schemas/JobSpec"})]
-"""Validated by `resolve_object` instead of the HTTP layer, so that errors name the field and give a hint."""
+"""Validated by `resolve_submission` instead of the HTTP layer, so that errors name the field and give a hint."""
 
 _NAME = re.compile(NAME_PATTERN)
 
@@ -178,6 +188,7 @@ class JobHandlers:
     def __init__(self, services: Services) -> None:
         self._services = services
         self._reads = itertools.count(1)
+        self._has_caught_up = False
 
     async def submit(self, call: Call) -> JobWriteResponse:
         """Create or replace a job. Its trace continues the ``traceparent`` of the body or header, if there is one."""
@@ -187,6 +198,7 @@ class JobHandlers:
 
     async def _submit(self, call: Call, span: spans.Span) -> JobWriteResponse:
         body: SubmitRequest = call.body
+        await self._catch_up([body.job])
         job = self._admit(call)
         check_fires(job.cron, self._services.wall_ms())
         check_profile(job, self._services.state.profiles)
@@ -207,6 +219,18 @@ class JobHandlers:
         span.set({"version": response.version, "index": response.index, "outcome": response.outcome})
         warnings = (*await object_warnings(self._services, job), *self._rollout_warnings(call, name))
         return replace(response, warnings=warnings, trace_id=span.trace_id)
+
+    async def _catch_up(self, jobs: Sequence[JobObject]) -> None:
+        """Wait for a read barrier if a lagging replica could choose the wrong defaults for one of these jobs.
+
+        A submission normally needs no barrier. Only a job from before the upgrade can have earlier defaults, so after
+        its first barrier a replica knows all such jobs.
+        """
+        if current_defaults().version == FIRST_DEFAULTS_VERSION and not any(earlier_forms.KEY in job for job in jobs):
+            return  # there is nothing to choose from
+        if not self._has_caught_up or any(has_earlier_defaults(self._services.state.store, job) for job in jobs):
+            await self._services.proposer.barrier(timeout_s=WRITE_S / 2)
+            self._has_caught_up = True
 
     def _rollout_warnings(self, call: Call, key: str) -> tuple[str, ...]:
         """Name the allocations that the job's rollout cannot replace. They may go on with an old image or secret."""
@@ -260,7 +284,7 @@ class JobHandlers:
 
     def _admit(self, call: Call) -> ResolvedJob:
         """Resolve the job in the body, and check that the caller may run it."""
-        job = resolve_object(call.body.job)
+        job = resolve_submission(call.caller, self._services.state.store, call.body.job)
         call.admission.target = job_id(job.workload.namespace, job.workload.job)
         return admitted_job(call.caller, self._services.state.store, job)
 

@@ -14,11 +14,11 @@ from cluster.http.server import Call
 from scheduler.api.common import READ_S, WRITE_S, Services
 from scheduler.api.endpoints.jobs import ANY_VERSION, JobHandlers, JobObject, job_path
 from scheduler.api.endpoints.profiles import check_profile
+from scheduler.api.endpoints.resubmission import resolve_submission
 from scheduler.api.security.access import admitted_job, sees_values
 from scheduler.api.security.secrets import object_warnings
 from scheduler.errors import CommandRejected, JobFileError, JobNotFound, TimestampTooOld
 from scheduler.jobspec.cron import check_fires
-from scheduler.jobspec.resolve import resolve_object
 from scheduler.model.commands import ATOMIC_JOBS_MAX, SubmitJobs
 from scheduler.model.containers.task import shown_task
 from scheduler.model.resources import capacity_fields, requests_of
@@ -64,6 +64,7 @@ class TransactionHandlers(JobHandlers):
 
     async def _submit_all(self, call: Call) -> AtomicResponse:
         body: AtomicRequest = call.body
+        await self._catch_up([edit.job for edit in body.jobs])
         services, specs = self._services, await self._admit_all(call)
         versions = [edit.expected_version for edit in body.jobs]
         command = SubmitJobs(tuple(zip(specs.values(), versions, strict=True)), body.request_id, services.wall_ms())
@@ -99,7 +100,7 @@ class TransactionHandlers(JobHandlers):
         specs: dict[str, ResolvedJob] = {}
         for position, edit in enumerate(call.body.jobs):
             try:
-                spec = resolve_object(edit.job)
+                spec = resolve_submission(call.caller, self._services.state.store, edit.job)
                 check_fires(spec.cron, self._services.wall_ms())
                 check_profile(spec, self._services.state.profiles)
             except JobFileError as error:

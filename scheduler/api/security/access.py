@@ -87,21 +87,24 @@ def check_existing_job(caller: Caller, store: StateStore, key: str) -> None:
 
 
 def admitted_job(caller: Caller, store: StateStore, job: ResolvedJob) -> ResolvedJob:
-    """Check a job that is submitted or planned, and the one that it replaces. Return the job to commit.
-
-    By default, a job uses the host's network on a node without a bridge. Without `host-network`, that is ruled out.
-    """
+    """Check a job that is submitted or planned, and the one that it replaces. Return the job to commit."""
     workload, key = job.workload, job_id(job.workload.namespace, job.workload.job)
     check_workload(caller, workload)
     for dependency in job.depends_on:  # a waiting job reveals the state of its dependencies
         caller.require_namespace(dependency.partition("/")[0])
     _check_affinity(caller, job)
     check_existing_job(caller, store, key)
-    if not workload.network and Permission.HOST_NETWORK not in caller.permissions:
-        job = replace(job, workload=replace(workload, network="bridge"))
+    job = confined(caller, job)
     if job.update.auto_rollback and (existing := store.jobs.get(key)) is not None:
         check_rollback_targets(caller, store, existing, job)
     return job
+
+
+def confined(caller: Caller, job: ResolvedJob) -> ResolvedJob:
+    """Without `host-network`, rule out the host's network, which a job uses by default on a node without a bridge."""
+    if job.workload.network or Permission.HOST_NETWORK in caller.permissions:
+        return job
+    return replace(job, workload=replace(job.workload, network="bridge"))
 
 
 def check_rollback_targets(caller: Caller, store: StateStore, existing: JobRecord, spec: ResolvedJob) -> None:

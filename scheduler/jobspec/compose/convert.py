@@ -7,6 +7,7 @@ with its meaning, is harmless and causes a warning, or is refused by name. See d
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Final
 
 from scheduler.errors import JobFileError
@@ -18,6 +19,8 @@ from scheduler.jobspec.compose.networks import translate_networks
 from scheduler.jobspec.compose.normalise import Compose
 from scheduler.jobspec.compose.project import Project, Service, ignore, job_name, refuse, skerry_name
 from scheduler.jobspec.compose.services import translate_dependencies, translate_service
+from scheduler.jobspec.defaults import Defaults, current_defaults, earlier_defaults
+from scheduler.jobspec.earlier_forms import add_forms
 from scheduler.jobspec.kubernetes.convert import REFUSALS_SHOWN, convert
 from scheduler.jobspec.manifest import Bundle, Fields, Json, relocated
 from scheduler.jobspec.resolve import resolve_object
@@ -66,7 +69,8 @@ def convert_compose(
     Raises:
         JobFileError: Compose is missing, or a field is invalid or unsupported. See `convert`.
     """
-    project = translate(compose, compose.model(), namespace)
+    model = compose.model()
+    project = translate(compose, model, namespace, current_defaults())
     for service in project.services.values():
         try:
             resolve_object(service.job)
@@ -86,7 +90,19 @@ def convert_compose(
     if compose.all_services is None:
         bundle.prune_refusal = f"{compose.label}: a service of an inactive profile is invalid"
     bundle.application = skerry_name(project.model["name"]).strip("-")
+    if not compose.is_in_experiment:  # the jobs of an experiment are always new
+        _add_earlier_forms(bundle, project)
     return bundle
+
+
+def _add_earlier_forms(bundle: Bundle, project: Project) -> None:
+    jobs = [service.job for service in project.services.values()]
+    for defaults in earlier_defaults():
+        if defaults.compose != bundle.defaults.compose:
+            with suppress(JobFileError):  # then no job with these defaults came from the project
+                earlier = translate(project.compose, project.model, project.namespace, defaults)
+                earlier_jobs = [service.job for service in earlier.services.values()]
+                add_forms(bundle.earlier_forms, jobs, defaults.version, earlier_jobs)
 
 
 def _unlisted_overrides(compose: Compose) -> list[str]:
@@ -98,9 +114,9 @@ def _unlisted_overrides(compose: Compose) -> list[str]:
     return [f"{file} is not applied; to apply it, list it after {first}" for file in overrides if file.exists()]
 
 
-def translate(compose: Compose, model: Json, namespace: str | None = None) -> Project:
+def translate(compose: Compose, model: Json, namespace: str | None, defaults: Defaults) -> Project:
     """Translate the output of `Compose.model`. Raises JobFileError with all refused fields."""
-    project = Project(compose, model, namespace or skerry_name(model["name"]).strip("-"))
+    project = Project(compose, model, namespace or skerry_name(model["name"]).strip("-"), Bundle(defaults=defaults))
     root = Fields(model, compose.label, "", project.bundle)
     root.take(*_SECTIONS, *(key for key in model if key.startswith("x-")))
     if not model.get("services"):

@@ -279,6 +279,7 @@ class _Mounts:
             self._add_tmpfs("/dev/shm", size, {})  # noqa: S108
 
     def _add_tmpfs(self, target: str, size: int, options: Json) -> None:
+        size = size or self._project.bundle.defaults.compose.tmpfs_bytes
         source = {"emptyDir": {"medium": "Memory"} | ({"sizeLimit": str(size)} if size else {})}
         self._mount(source, target, options)
 

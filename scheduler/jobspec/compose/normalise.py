@@ -70,6 +70,7 @@ class Compose:
     bind_mounts: Mapping[str, Literal["empty", "copy"]] | None = None
     warnings: list[str] = field(default_factory=list)
     all_services: list[str] | None = field(default_factory=list)
+    _looked_up: dict[tuple[str, ...], Json] = field(default_factory=dict)
 
     @property
     def directory(self) -> Path:
@@ -166,9 +167,10 @@ class Compose:
         has_host_variables = bool(shared_paths())  # then Compose has another environment than this process
         if not has_host_variables and not (self.directory / ".env").exists():
             return {name: self.variables.get(name, os.environ.get(name)) for name in names}
-        probe = {"services": {"probe": {"image": "probe", "environment": dict.fromkeys(names)}}}
-        values = self._config(["-"], json.dumps(probe))["services"]["probe"].get("environment", {})
-        return {name: values.get(name) for name in names}
+        if names not in self._looked_up:  # a project is translated again with earlier defaults, and Compose is slow
+            probe = {"services": {"probe": {"image": "probe", "environment": dict.fromkeys(names)}}}
+            self._looked_up[names] = self._config(["-"], json.dumps(probe))["services"]["probe"].get("environment", {})
+        return {name: self._looked_up[names].get(name) for name in names}
 
     def _config(self, files: Sequence[str], stdin: str = "", options: Sequence[str] = ()) -> Json:
         if _find_program()[1]:

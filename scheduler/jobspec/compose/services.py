@@ -12,7 +12,6 @@ import msgspec
 from scheduler.jobspec.compose.project import Project, Service, ignore, refuse, seconds, size_bytes
 from scheduler.jobspec.local_files import FileRefused, check_path
 from scheduler.jobspec.manifest import Build, Fields, Json
-from scheduler.jobspec.resolve import DEFAULT_CPU_MILLICORES, DEFAULT_MEMORY_BYTES
 from scheduler.jobspec.storage import DEFAULT_CAPABILITIES
 from scheduler.model.containers.healthcheck import readiness_probe
 from scheduler.model.containers.images import ARCHITECTURE_ANNOTATION
@@ -84,12 +83,14 @@ def _image(project: Project, service: Service) -> Json:
         "image": built[0] if built else image,  # a build is pushed only under its main name
         "imagePullPolicy": _PULL_POLICIES.get(policy),
         "runtimeClassName": _RUNTIMES.get(runtime),
-        **(_architecture(wanted.replace("x86_64", "amd64")) if wanted else {}),
+        **(_architecture(fields, wanted.replace("x86_64", "amd64")) if wanted else {}),
     }
 
 
-def _architecture(name: str) -> Json:
+def _architecture(fields: Fields, name: str) -> Json:
     """As in Docker, ``platform`` chooses the image. A node of that architecture is preferred, and others emulate it."""
+    if fields.defaults.compose.platform == "required":
+        return {"nodeSelector": {"kubernetes.io/arch": name}}
     is_native = {"matchExpressions": [{"key": "kubernetes.io/arch", "operator": "In", "values": [name]}]}
     preferences = [{"weight": 100, "preference": is_native}]
     return {
@@ -170,7 +171,7 @@ def _process(fields: Fields) -> Json:
         "args": command,
         "env": {name: escape_references(str(value)) for name, value in variables.items() if value is not None},
         "workingDir": fields.get("working_dir", str, "") or None,
-        "terminationGracePeriodSeconds": seconds(fields, "stop_grace_period", 10),
+        "terminationGracePeriodSeconds": seconds(fields, "stop_grace_period", fields.defaults.compose.grace_s),
         "lifecycle": {"stopSignal": signal} if signal else None,
     }
 
@@ -241,9 +242,9 @@ def _resources(service: Service) -> Json:
     memory_limit = max(size_bytes(limits, "memory"), size_bytes(fields, "mem_limit"))
     pids = max(limits.get("pids", int, 0), fields.get("pids_limit", int, 0))
     # A limit reserves nothing in Compose, but a job's request would default to its limit.
-    cpu = _millicores(reservations) or min(cpu_limit, DEFAULT_CPU_MILLICORES)
+    cpu = _millicores(reservations) or min(cpu_limit, fields.defaults.compose.cpu_millicores)
     memory = max(size_bytes(reservations, "memory"), size_bytes(fields, "mem_reservation"))
-    memory = memory or min(memory_limit, DEFAULT_MEMORY_BYTES)
+    memory = memory or min(memory_limit, fields.defaults.compose.memory_bytes)
     requests = _amounts(cpu, memory)
     limited = _amounts(cpu_limit, memory_limit) | {"pids": pids if pids > 0 else NO_PID_LIMIT}
     return {"requests": requests, "limits": limited} if requests else {"limits": limited}

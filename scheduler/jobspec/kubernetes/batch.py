@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from scheduler.jobspec.manifest import Fields, Json
-from scheduler.jobspec.resolve import DEFAULT_BACKOFF_LIMIT
 
 
 def translate_job(spec: Fields, pod: Fields, job: Json) -> None:
@@ -15,7 +14,7 @@ def translate_job(spec: Fields, pod: Fields, job: Json) -> None:
     if (policy := pod.get("restartPolicy", str, "OnFailure")) != "OnFailure":
         job["restartPolicy"] = policy
         if "backoffLimitPerIndex" not in job:  # in a job file, Never alone means no retry, as in a Pod
-            job.setdefault("backoffLimit", DEFAULT_BACKOFF_LIMIT["batch"])
+            job.setdefault("backoffLimit", spec.defaults.kubernetes.backoff_limit)
     for timeout_s in spec.take("activeDeadlineSeconds").values():
         job["job_timeout_seconds"] = timeout_s
     if rules := [_failure_rule(rule, pod) for rule in spec.child("podFailurePolicy").children("rules")]:

@@ -9,12 +9,16 @@ from __future__ import annotations
 
 import base64
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from copy import deepcopy
 from dataclasses import dataclass, field, replace
 from typing import Final
 
 import msgspec
 
 from scheduler.errors import JobFileError
+from scheduler.jobspec.defaults import Defaults, current_defaults, earlier_defaults
+from scheduler.jobspec.earlier_forms import add_forms
 from scheduler.jobspec.kubernetes.annotations import refuse_annotations
 from scheduler.jobspec.kubernetes.audit import AuditedFields
 from scheduler.jobspec.kubernetes.hooks import read_hook
@@ -129,7 +133,21 @@ def convert(documents: Iterable[Json], files: Sequence[str] = ()) -> Bundle:
         JobFileError: A field is unsupported or invalid. The message lists all unsupported fields, and so does
             ``details["refused"]``.
     """
-    bundle = Bundle()
+    documents, current = list(documents), current_defaults()
+    earlier_jobs = []
+    for defaults in earlier_defaults():
+        if defaults.kubernetes != current.kubernetes:
+            with suppress(JobFileError):  # then no job with these defaults came from the documents
+                # A translation changes parts of its documents, so the earlier ones come first, and get copies.
+                earlier_jobs.append((defaults.version, _convert(deepcopy(documents), files, defaults).jobs))
+    bundle = _convert(documents, files, current)
+    for version, jobs in earlier_jobs:
+        add_forms(bundle.earlier_forms, bundle.jobs, version, jobs)
+    return bundle
+
+
+def _convert(documents: Iterable[Json], files: Sequence[str], defaults: Defaults) -> Bundle:
+    bundle = Bundle(defaults=defaults)
     links = _Links()
     job_origins: list[_Origin] = []  # parallel to `bundle.jobs`
     resource_origins: list[_Origin] = []  # parallel to `bundle.resources`

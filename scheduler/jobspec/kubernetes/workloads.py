@@ -117,7 +117,9 @@ def _strategy(kind: str, spec: Fields, job: Json) -> None:
     if kind != "Deployment":
         job["strategy"] = {"rollingUpdate": {"maxUnavailable": 1} | pace.take("maxUnavailable", "maxSurge")}
         return
-    limits: Json = {"maxUnavailable": "25%", "maxSurge": "25%"} | pace.take("maxUnavailable", "maxSurge")
+    defaults = spec.defaults.kubernetes
+    limits: Json = {"maxUnavailable": defaults.max_unavailable, "maxSurge": defaults.max_surge}
+    limits |= pace.take("maxUnavailable", "maxSurge")
     if limits["maxSurge"] not in (0, "0%") and any("local" in volume for volume in job.get("volumes", ())):
         unavailable = limits["maxUnavailable"]
         limits = {"maxUnavailable": 1 if unavailable in (0, "0%") else unavailable}

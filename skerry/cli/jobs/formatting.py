@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
-from typing import Any
 
 from scheduler.model.features.autoscaling import Decision
 from scheduler.model.responses.jobs import (
@@ -42,11 +41,6 @@ def format_rollout(current: JobDetail, rollout: RolloutStatus) -> str:
     if rollout.phase == "canary":
         return f"{summary}; next, run `skerry job promote {current.job}` or `skerry job rollback {current.job}`"
     return f"{summary}, {rollout.ready} ready"
-
-
-def job_id(body: dict[str, Any]) -> str:
-    """Return ``namespace/name`` for the body of a submission."""
-    return f"{body.get('namespace', 'default')}/{body['name']}"
 
 
 def format_timestamp(time_us: int) -> str:

@@ -13,9 +13,7 @@ import click
 import msgspec
 
 from cluster.config.quantities import duration
-from cluster.serialization.encoding import without_defaults
-from scheduler.jobspec import resolve
-from scheduler.jobspec.schema import JobSpec
+from scheduler.jobspec.earlier_forms import document_id
 from scheduler.model.lifecycle import JobState
 from scheduler.model.responses.jobs import (
     FieldChange,
@@ -48,13 +46,13 @@ from skerry.cli.jobs.formatting import (
     format_timestamp,
     format_utc_time,
     format_waiting,
-    job_id,
     print_decisions,
     print_warnings,
 )
 from skerry.cli.jobs.limits import check_limits, print_limits
 from skerry.cli.jobs.manifests import (
     read_bundle,
+    request_bodies,
 )
 from skerry.cli.jobs.wait import ALLOCATIONS_SHOWN, WaitRules, follow_submission, wait_for_job
 from skerry.cli.output import (
@@ -74,12 +72,13 @@ from skerry.errors import FAILED, NOT_PLACED, OK, UsageError
 PLAN_ROWS_MAX = 100
 
 
-def read_job_file(file: Path) -> JobSpec:
-    """Read and validate a file that holds exactly one job. See `read_bundle`."""
+def read_job_file(file: Path) -> dict[str, Any]:
+    """Read and validate a file that holds exactly one job, and return what to submit. See `read_bundle`."""
     bundle = read_bundle([file])
     if len(bundle.jobs) != 1 or bundle.resources:
         raise UsageError(f"{file} must hold one job and nothing else", hint="use `skerry run` for several documents")
-    return resolve.job_from_object(bundle.jobs[0])
+    [body] = request_bodies(bundle).values()
+    return body
 
 
 @click.command("stop")
@@ -315,7 +314,7 @@ def plan_job(target: Target, file: Path) -> int:
     Examples:
       skerry job plan web.yaml
     """
-    response = call(target, lambda client: client.jobs.plan(without_defaults(read_job_file(file))))
+    response = call(target, lambda client: client.jobs.plan(read_job_file(file)))
     if target.output == "json":
         print_json(response)
     else:
@@ -382,11 +381,11 @@ def update_job(target: Target, file: Path, request_id: str | None, wait: bool, w
     Examples:
       skerry job update web.yaml --wait
     """
-    body: dict[str, Any] = without_defaults(read_job_file(file))
+    body = read_job_file(file)
     request = request_id or new_request_id()
 
     async def update(client: Client) -> JobWriteResponse:
-        current = await client.jobs.get(job_id(body), limit=1)
+        current = await client.jobs.get(document_id(body), limit=1)
         response = await client.jobs.submit(body, request_id=request, expected_version=current.version)
         return await follow_submission(client, response, body, request, wait, wait_s)
 

@@ -12,7 +12,9 @@ import click
 import yaml
 
 from cluster.errors import SkerryError
+from cluster.serialization.encoding import without_defaults
 from scheduler.errors import JobFileError
+from scheduler.jobspec import earlier_forms
 from scheduler.jobspec.compose.convert import convert_compose
 from scheduler.jobspec.compose.normalise import Compose, is_compose
 from scheduler.jobspec.compose.project import GLOBAL_PREFIXES, listed
@@ -21,7 +23,7 @@ from scheduler.jobspec.kubernetes.convert import convert
 from scheduler.jobspec.kubernetes.hooks import as_installation
 from scheduler.jobspec.manifest import Build, Bundle, Json, Resource
 from scheduler.jobspec.parse import parse_documents
-from scheduler.jobspec.resolve import resolve_object
+from scheduler.jobspec.resolve import job_from_object, resolve_object
 from scheduler.model.applications import APPLICATION_PATTERN
 from scheduler.model.containers.task import local_volume_name
 from scheduler.model.limits import JOB_FILE_BYTES_MAX
@@ -79,13 +81,22 @@ def read_bundle(files: Sequence[Path]) -> Bundle:
     return bundle
 
 
+def request_bodies(bundle: Bundle) -> dict[str, Json]:
+    """Return what to submit for each job, by its ID. Defaults are left out, because the cluster chooses them."""
+    bodies = {earlier_forms.document_id(job): without_defaults(job_from_object(job)) for job in bundle.jobs}
+    for name, forms in bundle.earlier_forms.items():
+        bodies[name][earlier_forms.KEY] = without_defaults(forms)
+    return bodies
+
+
 def build_images(builds: Sequence[Build], jobs: Sequence[Json], home: Path | None) -> None:
     """Build and push images, and name their digests in `jobs`, so that a changed image is rolled out."""
     from skerry.dev import build  # noqa: PLC0415 - it would slow the start of every job command
 
     references = build.build_and_push(builds, home, progress)
     references |= build.push_host_images(jobs, references, home, progress)
-    for container in build.containers_of(jobs):
+    forms = [form["fields"] for job in jobs for form in job.get(earlier_forms.KEY, ())]
+    for container in build.containers_of([*jobs, *forms]):
         if container.get("image") in references:
             container["image"] = references[container["image"]]
 

@@ -20,9 +20,7 @@ import msgspec
 from msgspec.structs import replace
 
 from cluster.errors import NoQuorum, OutcomeUnknown, SkerryError
-from cluster.serialization.encoding import without_defaults
 from raft.errors import NotLeader
-from scheduler.jobspec import resolve
 from scheduler.jobspec.local_files import shared_paths
 from scheduler.jobspec.manifest import Bundle, Json
 from scheduler.model.applications import Member
@@ -39,7 +37,7 @@ from skerry.cli.common import (
     wait_options,
 )
 from skerry.cli.jobs.app import format_member_change
-from skerry.cli.jobs.formatting import format_acceptance, format_timestamp, job_id
+from skerry.cli.jobs.formatting import format_acceptance, format_timestamp
 from skerry.cli.jobs.hooks import HOOK_TIMEOUT_S, Hooks
 from skerry.cli.jobs.manifests import (
     add_file,
@@ -51,6 +49,7 @@ from skerry.cli.jobs.manifests import (
     files_argument,
     order_by_shared_volumes,
     read_bundle,
+    request_bodies,
 )
 from skerry.cli.jobs.wait import follow_submission
 from skerry.cli.output import (
@@ -126,9 +125,7 @@ def run_job(
         call(target, partial(check_file_copies, bundle=bundle))
         bundle.jobs = call(target, partial(order_by_shared_volumes, jobs=bundle.jobs))
 
-    # Defaults are left out, because a replica of an older version rejects fields that it does not know.
-    bodies = [without_defaults(resolve.job_from_object(job)) for job in bundle.jobs]
-    jobs = {job_id(body): body for body in bodies}
+    jobs = request_bodies(bundle)
     submission = _Submission(
         bundle=bundle,
         jobs=jobs,

@@ -32,7 +32,8 @@ def submit_all(store: StateStore, index: int, command: SubmitJobs) -> AtomicResu
     }
     if len(submissions) < len(command.jobs):
         return AtomicResult(index=index, code="bad-job", message="a job is named twice", hint="name each job once")
-    digest = job_lifecycle.request_digest("submit-all", [command.jobs])
+    contents = [(spec.digest_fields(), version) for spec, version in command.jobs]
+    digest = job_lifecycle.request_digest("submit-all", [contents])
     if repeated := _repeated_result(store, index, submissions, command.request_id, digest):
         return repeated
     for name, submission in submissions.items():

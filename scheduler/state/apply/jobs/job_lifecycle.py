@@ -68,7 +68,7 @@ def submit(store: StateStore, index: int, command: SubmitJob) -> JobResult:
     """Create or replace a job; idempotent by (namespace, job, request id)."""
     workload = command.job.workload
     name = job_id(workload.namespace, workload.job)
-    digest = request_digest("submit", [command.job, command.expected_version])
+    digest = request_digest("submit", [command.job.digest_fields(), command.expected_version])
     job = store.jobs.get(name)
     repeated = repeated_result(job, name, command.request_id, digest, index)
     if repeated is not None:

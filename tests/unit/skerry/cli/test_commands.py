@@ -623,7 +623,7 @@ def test_exit_status_is_formatted_and_never_guessed():
 )
 def test_a_job_file_may_come_from_standard_input(text: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(text.encode())))
-    assert read_job_file(Path("-")).name == "web"
+    assert read_job_file(Path("-"))["name"] == "web"
     monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(b"name: [")))
     with pytest.raises(JobFileError, match="YAML"):
         read_job_file(Path("-"))
