@@ -163,11 +163,6 @@ def own_report(made: TraceBuilder) -> None:
     made.emit("n1", "inv", name="apply", ok=False, why="it broke")
 
 
-def upgraded_differently(made: TraceBuilder) -> None:
-    for node in ("n1", "n2"):
-        made.emit(node, "upgrade", do="install", index=9, rules=19, digest=f"of {node}")
-
-
 def job_quarantined(made: TraceBuilder) -> None:
     made.emit("n1", "quarantine", job="default/web", why="internal error")
 
@@ -214,7 +209,6 @@ FORGERIES: list[tuple[Callable[[TraceBuilder], None], str]] = [
     (overwritten, "commit-durability"),
     (forgotten_after_restart, "commit-durability"),
     (own_report, "internal-assertions"),
-    (upgraded_differently, "upgrade-agreement"),
     (job_quarantined, "internal-assertions"),
     (two_at_once, "at-most-one-process"),
     (stopped_by_nobody, "no-unrequested-stop"),

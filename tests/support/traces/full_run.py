@@ -80,6 +80,8 @@ def full_run() -> TraceBuilder:
     disk_filled(made)
     for node in ALL:
         made.emit(node, "note", text="end")
+    for node in ALL:
+        made.emit(node, "upgrade", do="install", index=len(made.hashes) - 1, rules=19, digest="f0:aa")
     return made
 
 

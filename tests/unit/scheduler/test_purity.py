@@ -57,7 +57,8 @@ def test_pure_module_imports_nothing_with_side_effects(name: str) -> None:
             imported |= {alias.name.split(".")[0] for alias in node.names}
         elif isinstance(node, ast.ImportFrom):
             module = node.module or ""
-            imported.add(module if module in PURE_ELSEWHERE else module.split(".")[0])
+            is_pure = module in PURE_ELSEWHERE or all(f"{module}.{one.name}" in PURE_ELSEWHERE for one in node.names)
+            imported.add("" if is_pure else module.split(".")[0])
     assert imported & FORBIDDEN == set()
 
 

@@ -335,6 +335,10 @@ def other_digest(made: TraceBuilder) -> None:
     made.lines("digest", "n2")[-1]["digest"] = "other"
 
 
+def other_upgraded_state(made: TraceBuilder) -> None:
+    made.lines("upgrade", "n2")[-1]["digest"] = "other"
+
+
 def one_guess_an_entry(made: TraceBuilder) -> None:
     catch_up_by_guesses(made, ["n3"], count=20)
 
@@ -1072,6 +1076,7 @@ FORGERIES: list[tuple[Forge, str]] = [
     (configuration_that_was_replaced, "configuration-agreement"),
     (snapshot_without_configuration, "configuration-agreement"),
     (other_digest, "equal-digests"),
+    (other_upgraded_state, "upgrade-agreement"),
     (one_guess_an_entry, "bounded-catch-up"),
     (leads_on_with_a_full_disk, "full-leader-hands-over"),
     (leads_on_alone, "cut-off-leader-steps-down"),
@@ -1183,6 +1188,15 @@ def test_a_forgery_is_found_and_its_events_are_named(forge: Forge, invariant: st
     assert found.refs, "a violation names its events"
     assert set(found.refs) <= refs
     assert found.detail
+
+
+@pytest.mark.parametrize(("replayed_beyond", "is_valid"), [(0, True), (-1, False)])
+def test_only_the_entries_that_an_upgrade_replayed_may_have_other_effects(replayed_beyond: int, is_valid: bool) -> None:
+    made = full_run()
+    placed = made.lines("place", "n2")[0]
+    placed["why"] = "another rule"
+    made.emit("n2", "upgrade", do="replay", index=placed["index"] + replayed_beyond, rules=19)
+    assert finding(made, "deterministic-apply").ok is is_valid
 
 
 def test_learner_may_vote_for_a_candidate_that_knows_of_its_promotion() -> None:
