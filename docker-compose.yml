@@ -7,7 +7,7 @@
 #   docker-compose down -v                        # leaves nothing
 #
 # Power cuts of your own software need docker-compose.disks.yml as well.
-# After changing the sources: `down`, then `up --build`.  See docs/guides/cluster-in-docker.md.
+# After changing the sources: `up -d --build`.  See docs/guides/cluster-in-docker.md and docs/guides/upgrading.md.
 
 x-logging: &logging              # by default, Docker keeps a container's output without limit
   driver: json-file

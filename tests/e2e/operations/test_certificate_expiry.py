@@ -12,8 +12,8 @@ from cryptography import x509
 
 from cluster.identity.certificates import Authority
 from cluster.identity.principal import Role
+from testbed.clusters.machines import ADDRESSES, Workstation, guide_sections, machines
 from testbed.polling import until
-from tests.support.clusters.machines import ADDRESSES, Workstation, guide_sections, machines
 
 pytestmark = [pytest.mark.root, pytest.mark.netns, pytest.mark.soak, pytest.mark.timeout(900)]
 

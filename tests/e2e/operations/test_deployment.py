@@ -1,4 +1,4 @@
-"""The deployment guide's commands, run as written on the five machines of `tests.support.clusters.machines`."""
+"""The deployment guide's commands, run as written on the five machines of `testbed.clusters.machines`."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from testbed.clusters.machines import ROOT, Workstation, guide_sections, machines
 from testbed.polling import until
-from tests.support.clusters.machines import ROOT, Workstation, guide_sections, machines
 
 pytestmark = [pytest.mark.root, pytest.mark.netns]
 

@@ -1,298 +1,237 @@
-"""Upgrade and downgrade five machines as the guides describe.
+"""Upgrade live clusters of released commits to this checkout, with the commands of the upgrade guide.
 
-The build ``old`` is this checkout, and ``new`` is a copy with `NEXT_RELEASE` applied. The build ``released`` is
-`PREVIOUS_RELEASE`, from the Git history.
+``python -m benchmarks.upgrade`` measures how long writes pause.
 """
 
 from __future__ import annotations
 
 import json
 import shutil
-import subprocess
-import sys
-from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
-from scheduler.model.commands import VERSION
-from scheduler.state.snapshot import FORMAT
+from testbed.clusters.machines import ADDRESSES
 from testbed.polling import until
-from tests.support.clusters.machines import ROOT, Workstation, guide_sections, machines
+from testbed.upgrade.on_machines import ReleasedMachines, released_machines
+from testbed.upgrade.under_compose import EXTRA_AGENTS, ReleasedCompose, released_compose
+from tests.support import fixtures, images
 
-pytestmark = [pytest.mark.root, pytest.mark.netns, pytest.mark.soak, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(1500)]
 
-PACKAGES = ("skerry", "raft", "cluster", "scheduler", "agents", "chaos")
-PREVIOUS_RELEASE = "HEAD"
-"""The last tag. Until there is one, the last commit stands in for it."""
+Cluster = ReleasedMachines | ReleasedCompose
+
+*EARLIER, LATEST = fixtures.releases()
+RELEASES = [*(pytest.param(version, marks=pytest.mark.soak) for version in EARLIER), LATEST]
 COMMIT_OF_0_2_0 = "f96445ab"
-NEXT_RELEASE = (
-    # A new command. `skerry tls token revoke` sends it, which saves adding a route.
-    ("scheduler/model/commands.py", f"\nVERSION = {VERSION}\n", f"\nVERSION = {VERSION + 1}\n"),
-    (
-        "scheduler/model/commands.py",
-        "\nCommand = (\n",
-        "\nclass Note(Struct, frozen=True, array_like=True, tag=9999):\n    text: str\n\nCommand = (\n    Note |\n",
-    ),
-    (
-        "scheduler/model/commands.py",
-        "        case Once() | ChangeMember():\n",
-        "        case Note():\n            yield VERSION\n        case Once() | ChangeMember():\n",
-    ),
-    ("scheduler/api/security/identities.py", "commands import Command,", "commands import Note, Command,"),
-    ("scheduler/api/security/identities.py", "RevokeJoinToken(call", "Note(call"),
-    (
-        "scheduler/fsm.py",
-        "            case commands.Plan():\n",
-        "            case commands.Note():\n"
-        "                store.notes[index] = command.text\n"
-        "                return Result(index=index)\n"
-        "            case commands.Plan():\n",
-    ),
-    # A new job field.
-    (
-        "scheduler/model/containers/task.py",
-        "    termination_grace_period_seconds:",
-        "    note: str = ''\n    termination_grace_period_seconds:",
-    ),
-    ("scheduler/model/commands.py", "VERSIONS: dict[str, int] = {", "VERSIONS: dict[str, int] = {'note': VERSION,"),
-    # A new section and a new field of a row, and so a new snapshot format.
-    ("scheduler/state/snapshot.py", f"\nFORMAT: Final = {FORMAT}\n", f"\nFORMAT: Final = {FORMAT + 1}\n"),
-    ("scheduler/state/store.py", "state.pages import ", "state.pages import Objects, "),
-    ("scheduler/state/store.py", "self.is_fork = False\n", "self.is_fork, self.notes = False, Objects(str)\n"),
-    ("scheduler/state/store.py", "sorted(sections.items())", "sorted({**sections, 'notes': self.notes}.items())"),
-    ("scheduler/state/tables/secrets.py", "immutable: bool = False\n", "immutable: bool = False; owner: str = ''\n"),
-)
-NEW_FIELD_JOB = "name: noted\nkind: batch\ncommand: [/bin/true]\nnote: new\n"
-RUN_NEW_FIELD = "BUILD=new skerry run ~/noted.yaml --wait --address 10.0.0.11:7200"
-NEW_COMMAND = "skerry tls token revoke note --address 10.0.0.11:7200"
-FREQUENT_SNAPSHOTS = (
-    "SKERRY_RAFT_SNAPSHOT_ENTRIES=32",
-    "SKERRY_RAFT_SNAPSHOT_CATCHUP_ENTRIES=100",
-    "SKERRY_RAFT_DIGEST_EVERY=16",
-)
-FENCED_JOB = "name: fenced\non_disconnect: stop\nreplicas: 2\nports: [{containerPort: 9, hostPort: 9}]\n"
-FENCED_JOB += "command: [/bin/sleep, '86401']\n"
-WASM_JOB = """kind: batch
+WAIT_S = 240
+
+DATABASE = """name: database
+nodeSelector: {skerry/node: a1}
+command: [redis-server, --dir, /data, --appendonly, "yes", --appendfsync, always, --protected-mode, "no"]
+ports: [{containerPort: 6379, hostPort: 6379}]
+volumes: [{name: data, local: {name: database}}]
+volumeMounts: [{name: data, mountPath: /data}]
+"""
+KEEPER = """name: keeper-NODE
+nodeSelector: {skerry/node: NODE}
+command: [/bin/sh, -c, 'echo started >> /data/starts; exec sleep 86400']
+volumes: [{name: data, local: {name: kept-NODE}}]
+volumeMounts: [{name: data, mountPath: /data}]
+"""
+FINISHED = "name: finished\nkind: batch\ncommand: [/bin/echo, hello]\n"
+FENCED = "name: fenced\non_disconnect: stop\ncommand: [/bin/sleep, '86400']\n"
+API = "name: api\nreplicas: 3\nminReadySeconds: 0\ncommand: [/bin/sleep, '86400']\n"
+NEW_API = API + "readinessProbe: {exec: {command: [test, -e, /tmp/ready]}, periodSeconds: 1}\n"
+"""Its allocations become ready only when the test says so, which keeps the rollout in progress on any machine."""
+WASM = """name: NAME
+kind: batch
 runtimeClassName: wasm
 command: ['(module (memory (export "memory") 1) (func (export "_start")))']
 """
-FENCED_PID = "ssh a1 \"pgrep -f '^/bin/sleep 86401'\" || true"
-VOLUME_JOB = """name: keeper
-command: [/bin/sh, -c, 'echo started >> /data/starts; exec sleep 86403']
-volumes: [{name: data, local: {name: kept}}]
-volumeMounts: [{name: data, mountPath: /data}]
-"""
-LATE_JOB = "name: late\ncommand: [/bin/sleep, '86402']\n"
-"""A service that starts after the upgrade, so that the newer sandboxer writes its journal records."""
-LATE_PIDS = "for machine in a1 a2; do ssh $machine \"pgrep -f '^/bin/sleep 86402'\" || true; done"
 
 
-@pytest.fixture(scope="module")
-def builds(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    directory = tmp_path_factory.mktemp("builds")
-    for build in ("old", "new"):
-        for package in PACKAGES:
-            shutil.copytree(ROOT / package, directory / build / package)
-    for name, old, new in NEXT_RELEASE:
-        file = directory / "new" / name
-        assert file.read_text().count(old) == 1, f"{name} has changed: update NEXT_RELEASE"
-        file.write_text(file.read_text().replace(old, new))
-    return directory
+def ask(cluster: Cluster, *arguments: str) -> Any:
+    return json.loads(cluster.skerry(*arguments, "-o", "json"))
 
 
-@pytest.fixture
-def workstation(tmp_path: Path, builds: Path) -> Iterator[Workstation]:
-    """Like pip, ``install_skerry`` replaces a machine's files while its processes run. It installs $BUILD."""
-    with machines(tmp_path) as booted:
-        run = f'exec {sys.executable} -P -m skerry "$@"'
-        booted.define("skerry", f"PYTHONPATH={builds}/$BUILD {run}")
-        booted.define("installed", f"PYTHONPATH=/usr/src/skerry {run}")
-        booted.define(
-            "install_skerry",
-            "[ ! -e ~/bin/before-$1 ] || before-$1\n"
-            f'ssh $1 "rm -rf /usr/src/skerry; cp -a {builds}/$BUILD /usr/src/skerry\n'
-            'mkdir -p /opt/skerry/bin; install ~/bin/installed /opt/skerry/bin/skerry"',
-        )
-        booted("export BUILD=old")
-        yield booted
+def submit(cluster: Cluster, *files: str) -> None:
+    cluster.skerry("run", "-", "--wait", stdin="---\n".join(files))
 
 
-def switch(workstation: Workstation, build: str, machine: str) -> None:
-    unit = "skerry-agent" if machine.startswith("a") else "skerry-replica"
-    workstation(f"BUILD={build} install_skerry {machine}; ssh {machine} systemctl restart {unit}")
+def output(cluster: Cluster, job: str, *command: str) -> str:
+    """Run a command in a job, as soon as it runs and its node has a session."""
+
+    def run() -> list[str]:
+        return [cluster.skerry("exec", job, "--", *command)]
+
+    return until(run, f"{job} runs {command}", WAIT_S, ignoring=(AssertionError,), pause_s=1)[0]
 
 
-def versions(status: dict) -> list[str]:
-    return [replica["program"] for replica in status["replicas"]]
+def processes(cluster: Cluster, *jobs: str) -> dict[str, tuple[object, ...]]:
+    """Return what changes if an allocation restarts or runs again."""
+    allocations = [allocation for job in jobs for allocation in ask(cluster, "job", "show", job)["allocations"]]
+    fields = ("node", "attempt", "epoch", "pid", "restarts")
+    return {allocation["id"]: tuple(allocation[field] for field in fields) for allocation in allocations}
 
 
-def deploy_previous_release(workstation: Workstation, builds: Path, commit: str = PREVIOUS_RELEASE) -> None:
-    archive = builds / "released.zip"
-    subprocess.run(["git", "archive", "--output", archive, commit, *PACKAGES], cwd=ROOT, check=True)
-    shutil.rmtree(builds / "released", ignore_errors=True)
-    shutil.unpack_archive(archive, builds / "released")
-    with (builds / "released/scheduler/fsm.py").open("a") as source:
-        source.write("# This line gives the build another ID than this checkout's.\n")
-    workstation("export BUILD=released")
-    deployment = guide_sections()
-    with_wasm = deployment["Start the agents"].replace(
-        "SKERRY_AGENT_ID=", "SKERRY_AGENT_DRIVERS=wasm\nSKERRY_AGENT_ID="
+def advance_rollout(cluster: Cluster, *, updated: int) -> None:
+    """Make the first `updated` new allocations of ``api`` ready, and wait until they are."""
+
+    def advance() -> bool:
+        job = ask(cluster, "job", "show", "api")
+        new = [found for found in job["allocations"] if found["revision"] == job["rollout"]["revision"]]
+        if sum(allocation["ready"] for allocation in new) >= updated:
+            return True
+        for allocation in sorted(new, key=lambda allocation: allocation["epoch"])[:updated]:
+            if allocation["state"] == "running" and not allocation["ready"]:
+                cluster.skerry("exec", allocation["id"], "--", "touch", "/tmp/ready")
+        return False
+
+    until(advance, f"{updated} new allocations are ready", WAIT_S, ignoring=(AssertionError,), pause_s=1)
+
+
+def builds(cluster: Cluster) -> set[str]:
+    return {replica["program"] for replica in ask(cluster, "status")["replicas"]}
+
+
+def wait_until_healthy(cluster: Cluster) -> None:
+    until(
+        lambda: ask(cluster, "status"),
+        "the cluster is healthy",
+        WAIT_S,
+        accept=lambda status: status["healthy"],
+        ignoring=(AssertionError,),
+        pause_s=1,
     )
-    workstation.deploy(deployment | {"Start the agents": with_wasm}, *FREQUENT_SNAPSHOTS)
 
 
-def replace_sandboxer(workstation: Workstation, node: str) -> None:
-    command = guide_sections("upgrading.md")["Upgrade the sandboxers"]
-    workstation.define("replace-sandboxer", command.replace("a1", node))
-    workstation(f"ssh {node} replace-sandboxer")
+def upgrade_under_load(cluster: Cluster, database_host: str) -> None:
+    """Upgrade during a rollout, and during writes to the API and the database. Check what every setup promises."""
+    submit(cluster, API)
+    cluster.skerry("run", "-", stdin=NEW_API)
+    advance_rollout(cluster, updated=1)
+    old_builds, volumes = builds(cluster), ask(cluster, "volume", "ls")["volumes"]
+    finished = processes(cluster, "finished")
+
+    with cluster.writing() as api_writes, cluster.writing((database_host, "6379")) as database_writes:
+        api_writes.wait_for(20)
+        assert ask(cluster, "job", "show", "api")["rollout"]["phase"] == "rolling"
+        cluster.upgrade()
+        wait_until_healthy(cluster)
+        assert builds(cluster).isdisjoint(old_builds)
+        assert ask(cluster, "job", "show", "api")["rollout"]["phase"] == "rolling"
+        advance_rollout(cluster, updated=3)
+        until(lambda: ask(cluster, "job", "show", "api")["rollout"]["phase"] == "done", "the rollout is done")
+
+    stored = {item["name"] for item in ask(cluster, "config-map", "ls")["items"]}
+    assert {f"write{number}" for number in api_writes.acknowledged()} <= stored
+    stored = set(output(cluster, "database", "redis-cli", "lrange", "writes", "0", "-1").split())
+    assert set(map(str, database_writes.acknowledged())) <= stored
+    for name, writes in (("API", api_writes), ("database", database_writes)):
+        counts = f"{len(writes.acknowledged())} writes kept, {len(writes.failed())} failed"
+        print(f"{name}: {counts}, longest pause {writes.longest_pause_s():.1f} s")
+
+    def summarise(rows: list[Any]) -> list[tuple[object, ...]]:
+        return [(row["name"], row["node"], row["state"], row["created_ms"]) for row in rows]
+
+    assert summarise(ask(cluster, "volume", "ls")["volumes"]) == summarise(volumes)
+    assert processes(cluster, "finished") == finished
 
 
-def check_exec_and_new_jobs(workstation: Workstation, new_job: str) -> None:
-    workstation("for i in 0 1; do until skerry exec shop/web.$i -- /bin/true; do sleep 1; done; done")
-    (workstation.home / "job.yaml").write_text(f"name: {new_job}\nkind: batch\ncommand: [/bin/echo, hello]\n")
-    workstation("skerry run ~/job.yaml --wait")
-    assert "hello" in workstation(f"skerry logs {new_job}")
+def check_resubmission_changes_nothing(cluster: Cluster, *files: str) -> None:
+    def state() -> object:
+        versions = {job["job"]: job["version"] for job in ask(cluster, "job", "ls")["jobs"]}
+        return versions, processes(cluster, *versions)
+
+    before = state()
+    submit(cluster, *files)
+    assert state() == before
+
+
+def check_new_jobs_run(cluster: ReleasedMachines, name: str) -> None:
+    submit(cluster, f"name: {name}\nkind: batch\ncommand: [/bin/sh, -c, 'touch left-over; echo hello']\n")
+    assert "hello" in cluster.skerry("logs", name)
     # A sandboxer without a fork server starts one from the files that are installed now.
-    workstation("for machine in a1 a2; do ssh $machine pkill -KILL skerry-wasm-srv || true; done")
-    (workstation.home / "wasm.yaml").write_text(f"name: wasm-{new_job}\n{WASM_JOB}")
-    workstation("skerry run ~/wasm.yaml --wait")
+    for machine, sandboxer in sandboxers(cluster).items():
+        for pid in cluster.workstation(f"ssh {machine} pgrep -P {sandboxer} -x skerry-wasm-srv || true").split():
+            cluster.workstation(f"ssh {machine} kill -KILL {pid}")
+    submit(cluster, WASM.replace("NAME", f"wasm-{name}"))
 
 
-def test_0_2_0_upgrades_through_a_backup(workstation: Workstation, builds: Path) -> None:
-    deploy_previous_release(workstation, builds, COMMIT_OF_0_2_0)
-    (workstation.home / "keeper.yaml").write_text(VOLUME_JOB)
-    workstation("skerry run ~/keeper.yaml --wait")
-    released = versions(workstation.status())[0]
-
-    switch(workstation, "old", "n3")
-    workstation.wait_for_log("n3", "store-too-old")
-    switch(workstation, "released", "n3")
-    workstation.wait_until_healthy()
-
-    workstation(f"export BUILD=old\n{guide_sections('upgrading.md')['Upgrade through a backup']}", timeout_s=400)
-    until(lambda: len(versions(workstation.status())) == 3, "the other replicas have joined", pause_s=1)
-    check_exec_and_new_jobs(workstation, "restored")
-    starts = workstation("until skerry exec keeper.0 -- /bin/cat /data/starts; do sleep 1; done")
-    assert starts.split() == ["started", "started"]
-    assert released not in versions(workstation.wait_until_healthy())
+def sandboxers(cluster: ReleasedMachines) -> dict[str, int]:
+    """Return the PID of each node's sandboxer, once it has one."""
+    find = "until ssh {} pgrep -ox skerry-sandbox; do sleep 0.2; done"
+    return {machine: int(cluster.workstation(find.format(machine))) for machine in ("a1", "a2")}
 
 
-def test_previous_release_upgrades_to_this_checkout(workstation: Workstation, builds: Path) -> None:
-    upgrade = guide_sections("upgrading.md")["Upgrade the machines"]
-    deploy_previous_release(workstation, builds)
-    servers, released = workstation.web_servers(), versions(workstation.status())[0]
-    with workstation.writing():
-        workstation.wait_for_writes(40)
-        workstation(f"export BUILD=old\n{upgrade}", timeout_s=400)
-        assert released not in versions(workstation.wait_until_healthy())
-        check_exec_and_new_jobs(workstation, "under-the-released-sandboxer")
-        assert workstation.web_servers() == servers
+@pytest.mark.netns
+@pytest.mark.parametrize("version", RELEASES)
+def test_machines_upgrade_without_restarting_workloads(version: str, tmp_path: Path) -> None:
+    with released_machines(fixtures.facts(version)["commit"], tmp_path) as cluster:
+        files = (DATABASE, KEEPER.replace("NODE", "a2"), FINISHED, FENCED)
+        submit(cluster, *files)
+        unfenced = ("database", "keeper-a2", "shop/web")
+        running, old_sandboxers = processes(cluster, *unfenced), sandboxers(cluster)
 
-        for node in ("a1", "a2"):
-            replace_sandboxer(workstation, node)
-        check_exec_and_new_jobs(workstation, "under-the-upgraded-sandboxer")
-        assert workstation.web_servers() == servers
-    assert not any("diverged" in log.read_text() for log in workstation.home.glob("n?.log"))
+        upgrade_under_load(cluster, ADDRESSES["a1"])
 
+        assert processes(cluster, *unfenced) == running
+        # Each allocation of the rollout was replaced once, and never restarted.
+        assert {(attempt, restarts) for _, attempt, _, _, restarts in processes(cluster, "api").values()} == {(2, 0)}
+        assert output(cluster, "keeper-a2", "cat", "/data/starts") == "started\n"
+        events = map(json.loads, cluster.skerry("events", "--tail", "10000", "-o", "json").splitlines())
+        changes = [event["do"] for event in events if event["k"] == "node"]
+        assert changes
+        assert "lost" not in changes
+        assert (sandboxers(cluster) == old_sandboxers) == (version != "0.3.0")
+        output(cluster, "fenced", "true")
+        web = (cluster.workstation.home / "web.yaml").read_text()
+        check_resubmission_changes_nothing(cluster, *files, NEW_API, web)
+        check_new_jobs_run(cluster, "after-the-upgrade")
 
-def test_nodes_downgrade_to_the_previous_release(workstation: Workstation, builds: Path) -> None:
-    deploy_previous_release(workstation, builds)
-    servers = workstation.web_servers()
-    workstation(f"export BUILD=old\n{guide_sections('upgrading.md')['Upgrade the machines']}", timeout_s=400)
-    for node in ("a1", "a2"):
-        replace_sandboxer(workstation, node)
-    check_exec_and_new_jobs(workstation, "upgraded")
-    (workstation.home / "late.yaml").write_text(LATE_JOB)
-    workstation("skerry run ~/late.yaml --wait")
-    late = workstation(LATE_PIDS)
-    assert late
-
-    for node in ("a1", "a2"):
-        switch(workstation, "released", node)
-        replace_sandboxer(workstation, node)
-    check_exec_and_new_jobs(workstation, "downgraded")
-    assert (workstation.web_servers(), workstation(LATE_PIDS)) == (servers, late)
+        for machine, pid in sandboxers(cluster).items():
+            cluster.workstation(f"ssh {machine} kill -KILL {pid}")
+        check_new_jobs_run(cluster, "under-new-sandboxers")
+        assert processes(cluster, *unfenced) == running
 
 
-def test_rolling_upgrade_keeps_workloads_and_writes(workstation: Workstation) -> None:
-    upgrade = guide_sections("upgrading.md")["Upgrade the machines"]
-    workstation.deploy(guide_sections(), *FREQUENT_SNAPSHOTS)
-    (workstation.home / "fenced.yaml").write_text(FENCED_JOB)
-    (workstation.home / "noted.yaml").write_text(NEW_FIELD_JOB)
-    workstation("BUILD=new skerry run ~/fenced.yaml --wait")
-    assert "note is not a job field" in workstation(f"{RUN_NEW_FIELD} 2>&1 || true")
-    servers, fenced, old = workstation.web_servers(), workstation(FENCED_PID), versions(workstation.status())[0]
-    assert fenced
-    workstation.define(
-        "before-n3",  # stay mixed for some snapshots and digests
-        "wanted=$(($(wc -l < ~/acknowledged) + 40))\n"
-        "until [ $(wc -l < ~/acknowledged) -ge $wanted ]; do sleep 1; done\n"
-        f"{RUN_NEW_FIELD} 2> ~/field-refusal\n"
-        f"BUILD=old skerry status -o json > ~/mixed; {NEW_COMMAND} 2> ~/refusal; rm ~/bin/before-n3",
-    )
-    with workstation.writing():
-        workstation.wait_for_writes(40)
-        workstation(f"export BUILD=new\n{upgrade}", timeout_s=400)
-        mixed = json.loads((workstation.home / "mixed").read_text())
-        new = versions(mixed)[0]
-        assert (mixed["health"], versions(mixed)) == ("healthy", [new, new, old])
-        assert new != old
-        assert "n3 cannot apply this command" in (workstation.home / "refusal").read_text()
-        assert "n3 cannot apply this command" in (workstation.home / "field-refusal").read_text()
+@pytest.mark.docker
+@pytest.mark.parametrize("version", RELEASES)
+def test_compose_upgrades_with_its_nodes_and_volumes(version: str, tmp_path: Path) -> None:
+    def nodes() -> list[str]:
+        return sorted(node["id"] for node in ask(cluster, "node", "ls")["nodes"])
 
-        workstation("for i in 0 1; do until skerry exec shop/web.$i -- /bin/true; do sleep 1; done; done")
-        assert versions(workstation.wait_until_healthy()) == [new, new, new]
-        assert (workstation.web_servers(), workstation(FENCED_PID)) == (servers, fenced)
-        workstation(NEW_COMMAND)
-        workstation(RUN_NEW_FIELD)
+    with released_compose(fixtures.facts(version)["commit"], tmp_path) as cluster:
+        old_nodes = until(nodes, "the extra agents have joined", accept=lambda ids: len(ids) == 4 + EXTRA_AGENTS)
+        extra_nodes = [node for node in old_nodes if node.startswith("agent-")]
+        layout = shutil.copytree(images.stock("redis"), tmp_path / "redis-image")
+        cluster.skerry("image", "push", "-", stdin=images.docker_archive(layout, "redis:7"))
+        files = (DATABASE + "image: redis:7\n", FINISHED, *(KEEPER.replace("NODE", node) for node in extra_nodes))
+        submit(cluster, *files)
 
-        workstation.define("upgrade-sandboxer", "kill -KILL $(pgrep -f 'agents.sandboxer .*--node a1 ')")
-        workstation("ssh a1 upgrade-sandboxer")
-        until(lambda: workstation(FENCED_PID) not in ("", fenced), "the fenced workload has restarted", pause_s=1)
-        assert workstation.web_servers() == servers
+        upgrade_under_load(cluster, "a1")
 
-        switch(workstation, "old", "n3")
-        workstation.wait_for_log("n3", "snapshot-too-new")
-        switch(workstation, "new", "n3")
-        workstation.wait_until_healthy()
-    assert not any("diverged" in log.read_text() for log in workstation.home.glob("n?.log"))
-
-    workstation(
-        """export BUILD=old
-        for machine in n1 n2 n3; do ssh $machine 'systemctl stop skerry-replica; rm -r /var/lib/skerry/replica/*'; done
-        install_skerry n1
-        scp ~/before-upgrade.skerry n1:/opt/backup
-        ssh n1 'env $(cat /etc/skerry/replica.env) skerry restore /opt/backup --config /etc/skerry/replica.toml
-          chown -R skerry: /var/lib/skerry/replica; systemctl restart skerry-replica'
-        for i in 0 1; do until skerry exec shop/web.$i -- /bin/true; do sleep 1; done; done"""
-    )
-    assert versions(workstation.status()) == [old]
-    assert workstation.web_servers() == servers
+        assert nodes() == old_nodes
+        for node in extra_nodes:
+            assert output(cluster, f"keeper-{node}", "cat", "/data/starts") == "started\nstarted\n"
+        check_resubmission_changes_nothing(cluster, *files, NEW_API)
+        # Only the registry's volume has the image for this node.
+        submit(cluster, "{name: pulled, image: 'redis:7', nodeSelector: {skerry/node: a2}}\n")
 
 
-def test_downgrade_works_until_a_replica_has_newer_data(workstation: Workstation) -> None:
-    workstation.deploy(guide_sections())
-    servers, old = workstation.web_servers(), versions(workstation.status())
-    with workstation.writing():
-        for build, order in (("new", ("n1", "n2", "n3", "a1")), ("old", ("a1", "n1", "n2", "n3"))):
-            for machine in order:
-                switch(workstation, build, machine)
-                status = workstation.wait_until_healthy()
-            assert (versions(status) == old) == (build == "old")
-    workstation("for i in 0 1; do until skerry exec shop/web.$i -- /bin/true; do sleep 1; done; done")
-    assert workstation.web_servers() == servers
+@pytest.mark.netns
+@pytest.mark.soak
+def test_0_2_0_upgrades_through_a_backup(tmp_path: Path) -> None:
+    with released_machines(COMMIT_OF_0_2_0, tmp_path) as cluster:
+        submit(cluster, KEEPER.replace("NODE", "a2"))
+        old_builds = builds(cluster)
 
+        cluster.upgrade("Upgrade through a backup")
 
-def test_old_replica_that_needs_a_new_snapshot_stops_until_it_is_upgraded(workstation: Workstation) -> None:
-    workstation.deploy(guide_sections(), *FREQUENT_SNAPSHOTS)
-    with workstation.writing():
-        for machine in ("n1", "n2"):
-            switch(workstation, "new", machine)
-            workstation.wait_until_healthy()
-        workstation("ssh n3 systemctl stop skerry-replica")
-        workstation.wait_for_writes(170)
-        switch(workstation, "old", "n3")
-        workstation.wait_for_log("n3", "snapshot-too-new")
-        switch(workstation, "new", "n3")
-        workstation.wait_until_healthy()
+        until(lambda: len(cluster.workstation.status()["replicas"]) == 3, "the other replicas have joined", pause_s=1)
+        assert output(cluster, "keeper-a2", "cat", "/data/starts") == "started\nstarted\n"
+        wait_until_healthy(cluster)
+        assert builds(cluster).isdisjoint(old_builds)
+        check_new_jobs_run(cluster, "restored")

@@ -12,14 +12,15 @@ import os
 import re
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
 from chaos.backends.netns.namespaces import PrivateNetwork
+from testbed.clusters.writer import Writes, writing
 from testbed.polling import until
 
-ROOT = Path(__file__).resolve().parents[3]
+ROOT = Path(__file__).resolve().parents[2]
 ADDRESSES = {"n1": "10.0.0.11", "n2": "10.0.0.12", "n3": "10.0.0.13", "a1": "10.0.0.21", "a2": "10.0.0.22"}
 BOOT = """
 for directory in etc opt usr/src; do
@@ -34,24 +35,9 @@ TOOLS = {
     "ssh": 'machine=$1; shift; export JOURNAL=$HOME/$machine.log\n'
     'exec nsenter --target $(cat $HOME/$machine.pid) --net --mount --pid --wd="$PWD" sh -ec "$*"',
     "scp": 'target=${!#}; exec ssh ${target%%:*} cp "${@:1:$#-1}" ${target#*:}',
-    "systemctl": f'exec {sys.executable} -IS {ROOT}/tests/support/fakes/systemctl.py "$@"',
+    "systemctl": f'exec {sys.executable} -IS {ROOT}/testbed/clusters/systemctl.py "$@"',
     "install_skerry": f"exec ssh $1 ln -sfn {sys.prefix} /opt/skerry",
 }  # fmt: skip
-
-
-WRITER = """
-import asyncio, itertools
-from skerry.client import Client
-
-async def write():
-    for number in itertools.count():
-        async with Client(timeout_s=60) as client:  # a new TLS handshake each time
-            await client.config_maps.put(f"load{number // 500}", f"write{number}", {"key": b"value"})
-        print(f"write{number}", flush=True)
-        await asyncio.sleep(0.1)
-
-asyncio.run(write())
-"""
 
 
 def guide_sections(guide: str = "deployment.md") -> dict[str, str]:
@@ -115,34 +101,21 @@ class Workstation:
         """Return the PIDs of the guide's job on both nodes."""
         return self("for machine in a1 a2; do ssh $machine \"pgrep -f 'http[.]server'\"; done")
 
-    def acknowledged(self) -> list[str]:
-        """Return the names of the config maps that `writing` has stored so far."""
-        return (self.home / "acknowledged").read_text().split()
-
-    def wait_for_writes(self, count: int) -> None:
-        wanted = len(self.acknowledged()) + count
-        until(lambda: len(self.acknowledged()) >= wanted, f"{count} more writes are acknowledged")
+    def writer(self, redis: Sequence[str] = ()) -> contextlib.AbstractContextManager[Writes]:
+        """Write from the workstation. See `testbed.clusters.writer.writing`."""
+        python = [*self._launcher, "bash", "-c", '. ~/exported; exec "$0" "$@"', sys.executable]
+        return writing(python, self._environment, self.home / ("redis" if redis else "api"), redis)
 
     @contextlib.contextmanager
     def writing(self) -> Iterator[None]:
         """Write continuously. At the end, no write may have failed, and every replica must have all of them."""
-        command = [*self._launcher, "bash", "-c", '. ~/exported; exec "$0" -c "$1"', sys.executable, WRITER]
-        with (
-            (self.home / "acknowledged").open("w") as output,
-            (self.home / "writer.log").open("w") as errors,
-            subprocess.Popen(command, env=self._environment, cwd=ROOT, stdout=output, stderr=errors) as writer,
-        ):
-            try:
-                self.wait_for_writes(1)
-                yield
-                assert writer.poll() is None, (self.home / "writer.log").read_text()
-                self.wait_for_writes(1)
-            finally:
-                writer.kill()
+        with self.writer() as writes:
+            yield
+        assert not writes.failed(), (self.home / "api.log").read_text()
+        acknowledged = {f"write{number}" for number in writes.acknowledged()}
         for replica in ("n1", "n2", "n3"):
             listing = json.loads(self(f"skerry config-map ls --address {ADDRESSES[replica]}:7200 -o json"))
-            assert set(self.acknowledged()) <= {item["name"] for item in listing["items"]}, replica
-        print(f"{len(self.acknowledged())} acknowledged writes are on every replica")
+            assert acknowledged <= {item["name"] for item in listing["items"]}, replica
 
 
 @contextlib.contextmanager
