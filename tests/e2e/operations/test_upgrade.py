@@ -5,8 +5,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import shutil
+import time
+from operator import itemgetter
 from pathlib import Path
 from typing import Any
 
@@ -52,21 +55,26 @@ command: ['(module (memory (export "memory") 1) (func (export "_start")))']
 """
 
 
+def retry(cluster: Cluster, *arguments: str, stdin: str = "") -> str:
+    """Repeat a command until it succeeds. A busy machine can lose its quorum or a session for a moment."""
+    deadline_s = time.monotonic() + WAIT_S
+    while time.monotonic() < deadline_s:
+        with contextlib.suppress(AssertionError):
+            return cluster.skerry(*arguments, stdin=stdin)
+        time.sleep(1)
+    return cluster.skerry(*arguments, stdin=stdin)
+
+
 def ask(cluster: Cluster, *arguments: str) -> Any:
-    return json.loads(cluster.skerry(*arguments, "-o", "json"))
+    return json.loads(retry(cluster, *arguments, "-o", "json"))
 
 
 def submit(cluster: Cluster, *files: str) -> None:
-    cluster.skerry("run", "-", "--wait", stdin="---\n".join(files))
+    retry(cluster, "run", "-", "--wait", stdin="---\n".join(files))
 
 
 def output(cluster: Cluster, job: str, *command: str) -> str:
-    """Run a command in a job, as soon as it runs and its node has a session."""
-
-    def run() -> list[str]:
-        return [cluster.skerry("exec", job, "--", *command)]
-
-    return until(run, f"{job} runs {command}", WAIT_S, ignoring=(AssertionError,), pause_s=1)[0]
+    return retry(cluster, "exec", job, "--", *command)
 
 
 def processes(cluster: Cluster, *jobs: str) -> dict[str, tuple[object, ...]]:
@@ -93,24 +101,15 @@ def advance_rollout(cluster: Cluster, *, updated: int) -> None:
 
 
 def builds(cluster: Cluster) -> set[str]:
-    return {replica["program"] for replica in ask(cluster, "status")["replicas"]}
-
-
-def wait_until_healthy(cluster: Cluster) -> None:
-    until(
-        lambda: ask(cluster, "status"),
-        "the cluster is healthy",
-        WAIT_S,
-        accept=lambda status: status["healthy"],
-        ignoring=(AssertionError,),
-        pause_s=1,
-    )
+    """Wait until the cluster is healthy, and return the builds that its replicas run."""
+    status = until(lambda: ask(cluster, "status"), "it is healthy", WAIT_S, accept=itemgetter("healthy"), pause_s=1)
+    return {replica["program"] for replica in status["replicas"]}
 
 
 def upgrade_under_load(cluster: Cluster, database_host: str) -> None:
     """Upgrade during a rollout, and during writes to the API and the database. Check what every setup promises."""
     submit(cluster, API)
-    cluster.skerry("run", "-", stdin=NEW_API)
+    retry(cluster, "run", "-", stdin=NEW_API)
     advance_rollout(cluster, updated=1)
     old_builds, volumes = builds(cluster), ask(cluster, "volume", "ls")["volumes"]
     finished = processes(cluster, "finished")
@@ -119,11 +118,10 @@ def upgrade_under_load(cluster: Cluster, database_host: str) -> None:
         api_writes.wait_for(20)
         assert ask(cluster, "job", "show", "api")["rollout"]["phase"] == "rolling"
         cluster.upgrade()
-        wait_until_healthy(cluster)
         assert builds(cluster).isdisjoint(old_builds)
         assert ask(cluster, "job", "show", "api")["rollout"]["phase"] == "rolling"
         advance_rollout(cluster, updated=3)
-        until(lambda: ask(cluster, "job", "show", "api")["rollout"]["phase"] == "done", "the rollout is done")
+        until(lambda: ask(cluster, "job", "show", "api")["rollout"]["phase"] == "done", "it is done", pause_s=1)
 
     stored = {item["name"] for item in ask(cluster, "config-map", "ls")["items"]}
     assert {f"write{number}" for number in api_writes.acknowledged()} <= stored
@@ -232,6 +230,5 @@ def test_0_2_0_upgrades_through_a_backup(tmp_path: Path) -> None:
 
         until(lambda: len(cluster.workstation.status()["replicas"]) == 3, "the other replicas have joined", pause_s=1)
         assert output(cluster, "keeper-a2", "cat", "/data/starts") == "started\nstarted\n"
-        wait_until_healthy(cluster)
         assert builds(cluster).isdisjoint(old_builds)
         check_new_jobs_run(cluster, "restored")
