@@ -41,6 +41,7 @@ from cluster.faults.effects import LinkEffect, NodeAction, Pair
 from scheduler.model.responses.members import MemberList
 from scheduler.model.responses.nodes import NodeList
 from testbed.polling import eventually
+from tests.support.budget import sample
 from tests.support.faults.network_effects import LINK_EFFECTS, MEASUREMENTS, measure, network_faults
 from tests.support.faults.probes import PORT, REPLICAS, FixedRoles, ProbedNetwork, scheduled
 
@@ -517,9 +518,12 @@ def needs_own_measurement(fault: Fault) -> bool:
     return isinstance(fault, WatchingFault) or fault.name in CLUSTER_MEASUREMENTS
 
 
-@pytest.mark.parametrize(
-    "fault", [name for name, spec in FAULTS.items() if spec.backends and needs_own_measurement(spec)]
-)
+MEASURED = [name for name, spec in FAULTS.items() if spec.backends and needs_own_measurement(spec)]
+LONG = {"delay-across-elections", "power-mid-write"}
+"""They take many elections and restarts to hit their windows. The gate has the two other watching faults."""
+
+
+@pytest.mark.parametrize("fault", sample(MEASURED, MEASURED, in_gate=set(MEASURED) - LONG))
 def test_fault_has_its_effect_on_a_cluster(fault: str) -> None:
     assert fault in CLUSTER_MEASUREMENTS, f"{fault} claims the sim backend, but has no measurement"
 

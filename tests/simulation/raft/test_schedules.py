@@ -23,9 +23,9 @@ BREAK_SEEDS = 500
 """The rarest bug shows in one schedule of about 65; the search ends with the first."""
 BEGINS = {
     "chunk_at_wrong_offset": 27,
-    "chunk_from_deposed_leader": 216,
+    "chunk_from_deposed_leader": 240,
     "joint_quorum_counted_as_a_union": 42,
-    "learner_counted": 19,
+    "learner_counted": 55,
     "read_without_a_round": 84,
     "log_cut_before_the_snapshot_is_durable": 105,
     "old_snapshot_installed": 13,

@@ -114,6 +114,7 @@ def overlap(tmp_path_factory: pytest.TempPathFactory) -> tuple[Trace, Witness]:
     return read_trace(out), witness
 
 
+@pytest.mark.slow
 def test_every_kind_of_fact_holds_as_stated_and_fails_when_falsified(split, overlap) -> None:
     unrecorded = without_fault_records(overlap[0]), overlap[1]
     kinds = set()
@@ -143,6 +144,7 @@ def test_exit_may_be_told_late_only_by_a_delay_that_no_watchdog_records(late_s: 
     assert bool(contradiction(facts.Ended(10 + late_s, 10 + late_s, (attempt,)), witness)) == is_false
 
 
+@pytest.mark.slow
 def test_pause_neither_shortens_a_cut_nor_hides_that_its_target_got_the_vote_requests(overlap) -> None:
     trace, witness = overlap
     summary = {line.label: line.text for line in headlines(trace)}

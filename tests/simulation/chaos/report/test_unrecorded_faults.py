@@ -190,6 +190,7 @@ def start_slowly(node: SimNode) -> None:
 
 
 @pytest.mark.parametrize("is_cut_off", [False, True])
+@pytest.mark.slow
 def test_slow_start_of_an_agent_is_no_disconnection(is_cut_off: bool) -> None:
     with quiet(), World(1) as world:
         cluster = SimCluster(world, nodes=0)

@@ -188,6 +188,7 @@ def test_sweep_shows_that_a_write_to_the_leader_takes_one_round_trip(chaos):
     assert json.loads(Path("out/sweep.json").read_text())["points"] == sweep["points"]
 
 
+@pytest.mark.slow
 def test_sweep_of_a_setting_exits_with_its_worst_verdict(chaos):
     text = SPLIT + "[expect]\nbudget.unavailable_ms = 700"
     code, sweep = chaos("sweep", text, "--vary", "raft.election_timeout_ms=150,900", "--seeds", "1")

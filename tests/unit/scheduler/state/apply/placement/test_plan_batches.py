@@ -134,6 +134,7 @@ def test_fast_and_slow_apply_agree(monkeypatch: pytest.MonkeyPatch) -> None:
     assert {"topology-spread", "anti-affinity", "node-affinity", "over-quota", "no-free-port"} <= rejections.keys()
 
 
+@pytest.mark.slow
 def test_fast_and_slow_apply_agree_on_the_skew_when_placeholders_are_taken(monkeypatch: pytest.MonkeyPatch) -> None:
     for seed in range(25):
         log = log_with_placeholders(seed)
