@@ -29,14 +29,17 @@ class Decoys:
             for file in ("cpuset.cpus", "cpuset.mems") if os.path.exists(f"{path}/cpuset.mem_exclusive") else ():
                 Path(path, file).write_text(Path(path, "..", file).read_text())  # a v1 cpuset starts empty
             Path(path, "cgroup.procs").write_text(str(self.process.pid))
+        # In cgroup v2, more files appear when the first sandboxer enables the controllers in the root.
+        self.files = {
+            path: [file for file, _ in self.LIMITS if os.path.exists(f"{path}/{file}")] for path in self.paths
+        }
         self.before = self.state()
 
     def state(self) -> dict[str, list[str]]:
         """Return each decoy's limits and members, and the sibling cgroups that concurrent tests do not create."""
         state = {}
-        for path in self.paths:
-            files = [f"{path}/{file}" for file, _ in self.LIMITS if os.path.exists(f"{path}/{file}")]
-            state[path] = [Path(file).read_text() for file in (f"{path}/cgroup.procs", *files)]
+        for path, files in self.files.items():
+            state[path] = [Path(path, file).read_text() for file in ("cgroup.procs", *files)]
         for mount in cgroup_mounts():
             entries = sorted(entry.name for entry in os.scandir(mount) if entry.is_dir())
             state[mount] = [name for name in entries if not name.startswith(("skerry-", "guard-", "docker"))]

@@ -13,7 +13,6 @@ from chaos.simulation.fuzz.workloads.job_fields import JOB_FEATURES, REVISION_FE
 from scheduler.jobspec.export import export_job
 from scheduler.jobspec.resolve import load_job, resolve_object
 from scheduler.jobspec.schema import JobSpec
-from tests.support.budget import SOAK
 
 PLAIN: dict[str, Any] = {"name": "web", "command": ["serve"]}
 POD = {"containers": [{"name": "log", "command": ["tail"]}, {"name": "proxy", "command": ["relay"]}]}
@@ -53,7 +52,7 @@ def generated(seed: int) -> dict[str, Any]:
 
 
 def test_every_field_survives_a_round_trip() -> None:
-    jobs = [PLAIN | case for case in CASES] + [generated(seed) for seed in range(150 if SOAK else 60)]
+    jobs = [PLAIN | case for case in CASES] + [generated(seed) for seed in range(150)]
     exported = {field for job in jobs for field in round_trip(job)}
     assert exported == set(JobSpec.__struct_encode_fields__), "add a case that uses the missing fields"
 
