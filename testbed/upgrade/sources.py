@@ -13,7 +13,8 @@ ROOT = Path(__file__).resolve().parents[2]
 def export_commit(commit: str, directory: Path) -> Path:
     """Write a commit's files into `directory`, and return it. That needs the Git history."""
     directory.mkdir(parents=True, exist_ok=True)
-    archive = subprocess.run(["git", "archive", commit], cwd=ROOT, stdout=subprocess.PIPE, check=True).stdout
+    command = ["git", "-c", "tar.umask=022", "archive", commit]  # a checkout's modes, which Docker's cache compares
+    archive = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, check=True).stdout
     subprocess.run(["tar", "-x"], input=archive, cwd=directory, check=True)
     return directory
 

@@ -89,7 +89,7 @@ def advance_rollout(cluster: Cluster, *, updated: int) -> None:
 
     def advance() -> bool:
         job = ask(cluster, "job", "show", "api")
-        new = [found for found in job["allocations"] if found["revision"] == job["rollout"]["revision"]]
+        new = [found for found in job["allocations"] if found["version"] == job["version"]]
         if sum(allocation["ready"] for allocation in new) >= updated:
             return True
         for allocation in sorted(new, key=lambda allocation: allocation["epoch"])[:updated]:
