@@ -36,7 +36,6 @@ def parts(step: Step) -> set[str]:
 
 @pytest.mark.parametrize(("scenario", "backend"), [*((NODES, name) for name in BACKENDS), (REDIS, "proxy")])
 @pytest.mark.parametrize("faults_max", [1, slow(4)])
-@pytest.mark.slow_combinations
 def test_schedules_and_their_simplifications_are_valid_scenarios(scenario, backend, faults_max):
     drawn = schedules(scenario, Limits(faults_max=faults_max), backend)
     duration = Space(scenario, Limits(), backend).duration_of(drawn[0])

@@ -487,7 +487,7 @@ def test_replacement_grows_only_into_what_a_nomination_will_not_need(gang: bool)
     world.submit(sized("web", 300, gang=gang))
     world.ends("default/victim.0", STOPPED)
     assert world.run() == ["queued.0"]
-    world.apply(rollout_due(world.state.store, world.now_ms)[0])
+    assert rollout_due(world.state.store, world.now_ms)[0] is None
     world.ends("default/web.0", STOPPED)
     assert world.run() == ["web.0"]
 
