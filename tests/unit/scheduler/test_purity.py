@@ -36,6 +36,7 @@ PURE_ELSEWHERE = (
     "cluster.sharding",
     "cluster.net.topology",
     "cluster.serialization.decoding",
+    "cluster.serialization.stored",
     "cluster.errors",
 )
 """Pure modules of lower layers, which the scheduler's pure modules may import."""
