@@ -31,6 +31,7 @@ EXEMPT_COMMANDS = {
     "QuarantineJob": "only a bug in the scheduler causes it",
     "PurgeJob": "every simulated scenario ends with it, and it removes a job as Collect does",
     "RecordRevert": "it needs a reverted majority and halts the cluster, so test_reverts.py simulates it instead",
+    "UpgradeState": "it needs a change of the rules, so test_upgrade_under_faults.py adds one to seeds",
     "DelayJob": "nothing proposes it: the rules of other commands apply it directly",
 }
 COVERING_SEEDS = [9_500_000 + offset for offset in (49, 122, 116, 25, 121, 72, 90, 93, 79, 99, 50, 113, 69, 59, 135)]
