@@ -39,7 +39,8 @@ x-check: &check                  # a check keeps watching for minutes, and ends 
 x-replica: &replica
   <<: *common
   command: skerry replica
-  depends_on: [proxy]
+  depends_on:                    # not on the proxy: an upgrade would replace it first, and so pause writes twice
+    credentials: {condition: service_completed_successfully}
   cap_drop: [ALL]
   read_only: true
   security_opt: ["no-new-privileges:true"]
