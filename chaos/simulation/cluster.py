@@ -159,6 +159,10 @@ class SimCluster:
         """Return the replicas whose process exists, even if it is paused."""
         return dict(self._running())
 
+    def is_stopping(self, name: str) -> bool:
+        """Return whether a replica was asked to shut down, and has not been asked to start again."""
+        return self._stopping.get(name) is False
+
     def processes(self) -> Mapping[str, Mapping[tuple[str, int], Workload]]:
         """Return the workloads on each node according to its simulated kernel."""
         return {name: node.workloads() for name, node in self.nodes.items()}

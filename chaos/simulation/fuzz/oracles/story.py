@@ -89,7 +89,7 @@ class Sample:
         leaders: Every replica that led, even if in an old term.
         programs: The processes of all machines that ran, each as ``MACHINE/PROGRAM#NUMBER``.
         has_fault: Whether any injected fault was active.
-        roles: The role and the term of each running replica.
+        roles: The role and the term of each running replica, unless it is shutting down.
         owners: The owner of each node, on the replica that has applied the most.
     """
 
@@ -219,7 +219,7 @@ class Witness:
         hosts = cluster.world.hosts.values()
         programs = frozenset(process.name for host in hosts for process in host.incarnations if not process.halted)
         state = frozenset(running), halted, frozenset(blocked), leaders, programs, bool(self._faults)
-        cores = {name: replicas[name].replication.driver.core for name in running}
+        cores = {name: replicas[name].replication.driver.core for name in running if not cluster.is_stopping(name)}
         roles = {name: (core.role.value, core.term) for name, core in cores.items()}
         self.samples.append(Sample(now_s, leader, *state, roles, self._newest_owners()))
 
