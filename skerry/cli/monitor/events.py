@@ -31,7 +31,7 @@ from skerry.errors import OK
 def events(target: Target, job: str, node: str, namespace: str, tail: int, follow: bool) -> int:
     """Print what happened in the cluster, oldest first: submissions, placements, exits, rollouts and node changes.
 
-    Replicas keep recent events in memory only. With -o wide, each line has its log index, and internal events such as
+    Replicas keep only the recent events. With -o wide, each line has its log index, and internal events such as
     client sessions are included. With -o json, prints one object per line.
 
     \b
