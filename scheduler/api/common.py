@@ -25,7 +25,7 @@ from scheduler.encryption import Keyring
 from scheduler.errors import JobError, JobNotFound
 from scheduler.explain.merges import lost_edit
 from scheduler.leases.clients import ClientSessions
-from scheduler.model.commands import Command, NodeChange, Serial, SubmitJob
+from scheduler.model.commands import ApiToken, Command, NodeChange, Serial, SubmitJob
 from scheduler.model.responses.explain import Explanation
 from scheduler.model.timeouts import WAIT_S_MAX
 from scheduler.model.types import NAME_PATTERN
@@ -142,6 +142,7 @@ class Services(Struct, frozen=True, kw_only=True):
             must go through `proposer`, which records the caller's token for the merge.
         wall_ms: Returns Unix time in milliseconds.
         is_clock_checked: Whether a second replica's clock confirms `wall_ms`, or there is no other replica.
+        is_revoked_in_log: Whether an entry that a restarted replica has not applied yet revokes a token.
         explainers: Each adds a feature's fields to a job's explanation.
         commit_wait: With commit wait, returns once a timestamp has passed. `proposer` does this for its results.
         check_usable: Raises StateDiverged while the local state must not be used.
@@ -173,6 +174,7 @@ class Services(Struct, frozen=True, kw_only=True):
     trace: Trace
     wall_ms: Callable[[], int]
     is_clock_checked: Callable[[], bool]
+    is_revoked_in_log: Callable[[ApiToken], bool]
     commit_wait: Callable[[int], Awaitable[None]]
     check_usable: Callable[[], None]
     clients: ClientSessions

@@ -94,7 +94,8 @@ class StoredTokens:
         forked = None if fork is None else fork.state.store.identities.api_tokens.get(token_id)
         if forked is not None and forked.index > state.index:
             return forked
-        return state.store.identities.api_tokens.get(token_id)
+        token = state.store.identities.api_tokens.get(token_id)
+        return None if token is None or self._services.is_revoked_in_log(token) else token
 
     async def catch_up(self) -> None:
         """Take a read barrier. It fails at once while the quorum is known to be lost."""

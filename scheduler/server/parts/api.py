@@ -134,6 +134,7 @@ class ClientApi:
             trace=context.tracer,
             wall_ms=context.wall_ms,
             is_clock_checked=lambda: context.wall_clock.is_confirmed or not replication.roster.peer_ids(),
+            is_revoked_in_log=replication.revocations.covers,
             commit_wait=context.commit_clock.wait_past,
             check_usable=sessions.consistency_guard.check,
             clients=clients,

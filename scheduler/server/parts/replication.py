@@ -27,6 +27,7 @@ from scheduler.replication.idle_snapshots import IdleSnapshots
 from scheduler.replication.proposals import PROPOSE, Proposals
 from scheduler.replication.read_probe import ReadProbe
 from scheduler.replication.reverts import RevertGuard
+from scheduler.replication.revocations import UnappliedRevocations
 from scheduler.replication.rpc import Replicas
 from scheduler.replication.state_machine import RaftStateMachine
 from scheduler.replication.upgrade.proposer import UpgradeProposer
@@ -112,6 +113,8 @@ class ReplicationLayer:
         )
         self.links: PeerTransport = self._create_links(on_link_rejected)
         self.driver: Driver = self._create_driver(check_command)
+        entries = context.log_store.recovered.entries
+        self.revocations = UnappliedRevocations(context.state, entries, lambda: self.driver.core.log)
         self.replicas = Replicas(
             node=context.node,
             others=self.roster.peer_ids,

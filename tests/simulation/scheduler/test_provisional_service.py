@@ -147,6 +147,17 @@ def test_restart_without_a_quorum_revives_no_token_or_job_from_the_snapshot(spli
     assert split.jobs_running() == ["new"]
 
 
+def test_restart_without_a_quorum_serves_no_stale_read_to_a_token_that_the_log_revokes(split: Split) -> None:
+    revoked, kept, replica = split.token(), split.token(name="kept"), split.live["n3"]
+    split.world.run(replica.replication.driver.snapshot(replica.state.index, timeout_s=5))[1].close()
+    split.revoke(revoked)
+    split.world.run_for(0.5)
+    split.cut()
+    split.restart()
+    assert split.ask("/v1/jobs?stale=true", token=revoked["token"]).get("status") == 401
+    assert split.ask("/v1/jobs?stale=true", token=kept["token"])["jobs"] == []
+
+
 def test_failing_disk_acknowledges_nothing_and_leaves_no_partial_file(split: Split) -> None:
     split.run("web", replicas=0)
     split.cut()
