@@ -40,6 +40,7 @@ class LaggingReplica:
             proposer=self,
             wall_ms=lambda: 1_000,
             is_clock_checked=lambda: True,
+            is_revoked_in_log=lambda token: False,
             checked_wall_ms=lambda: Services.checked_wall_ms(self.services),
             provisional=SimpleNamespace(is_active=False, fork=None),
         )
