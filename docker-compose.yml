@@ -67,7 +67,13 @@ x-registry-environment: &registry-environment
 x-agent: &agent
   <<: *common
   command: skerry agent
-  depends_on: [registry, proxy, n1, n2, n3]   # stopped first, an agent can still say what became of its workloads
+  # Stopped first, an agent can still say what became of its workloads. Started last, it leaves the replicas the CPUs.
+  depends_on:
+    registry: {condition: service_started}
+    proxy: {condition: service_started}
+    n1: {condition: service_healthy}
+    n2: {condition: service_healthy}
+    n3: {condition: service_healthy}
   # Workloads get cgroups and namespaces of their own: the agent makes them, so it needs what `docker run` withholds.
   cap_add: [SYS_ADMIN, NET_ADMIN, SYS_PTRACE]
   security_opt: ["seccomp=unconfined", "apparmor=unconfined"]
