@@ -28,7 +28,7 @@ PYTEST := $(BIN)/python -m pytest --quiet --numprocesses $(WORKERS) $(addprefix 
 # Many containers set this. Each pytest worker would then compile every test module again, in every run.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: install install-dev demo quick test test-system test-ml test-criu lint bench soak catalogue spec docs reference picture clean system-packages image
+.PHONY: install install-dev demo quick test test-system test-ml test-criu lint bench soak catalogue spec docs reference fixtures picture clean system-packages image
 .DELETE_ON_ERROR:
 
 install: $(INSTALLED)
@@ -117,6 +117,11 @@ spec: $(if $(TLA2TOOLS),$(STAMP),$(VENV)/.spec-installed)
 # Regenerates docs/reference from the code. A unit test fails if the committed pages are stale.
 reference: $(STAMP)
 	@$(BIN)/python tools/generate_reference.py
+
+# Adds the fixtures of a release, which must be the commit that is checked out. It needs root.
+fixtures: $(STAMP) system-packages
+	@$(BIN)/python -m tools.fixtures HEAD
+	@$(BIN)/python -m tests.support.released
 
 # Records the README's moving picture from a run with real processes. It needs Chromium.
 picture: $(STAMP)

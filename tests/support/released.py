@@ -1,7 +1,6 @@
 """What each release wrote to disks and to the network, frozen so that later code must still read it.
 
-``python -m tests.support.released FILE`` records this checkout, as root. ``python -m tools.fixtures`` runs it for a
-release.
+``make fixtures`` records the version in pyproject.toml, as root.
 """
 
 from __future__ import annotations
@@ -13,7 +12,6 @@ import functools
 import json
 import lzma
 import os
-import sys
 import tempfile
 import tomllib
 from collections.abc import Iterator, Sequence
@@ -271,5 +269,5 @@ if __name__ == "__main__":
     patch_asyncio_timeout()
     with tempfile.TemporaryDirectory() as temporary:
         encoded = lzma.compress(msgpack.encode(record(Path(temporary))), preset=9)
-    with open(sys.argv[1], "xb") as file:  # a release is never recorded again
+    with (DIRECTORY / f"{current_version()}.xz").open("xb") as file:  # a release is never recorded again
         file.write(encoded)
