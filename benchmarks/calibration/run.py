@@ -24,6 +24,7 @@ from benchmarks.calibration.program.safety import stale_reads
 from benchmarks.calibration.program.witness import MARKER
 from benchmarks.calibration.variants import Variant, write_scenario
 from chaos.verdict.claims import NO_CRASH
+from cluster.serialization.stored import FORMAT_FIELD
 from testbed.clusters.dev_cluster import CliCluster
 from testbed.clusters.isolated_cluster import IsolatedCluster, isolated_cluster
 
@@ -134,7 +135,8 @@ def _judge_again(run_directory: Path, saved: dict[str, object]) -> str:
     command = [sys.executable, "-m", "skerry", "chaos", "judge", str(run_directory), "-o", "json"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=RUN_TIMEOUT_S)  # noqa: S603
     again = json.loads(done.stdout or "{}")
-    changed = [field for field in saved if again.get(field) != saved[field]]
+    # The format number belongs to the file, and is not printed.
+    changed = [field for field in saved if field != FORMAT_FIELD and again.get(field) != saved[field]]
     return f"judging it again changed {', '.join(changed)}: {done.stderr.strip()}" if changed else ""
 
 
