@@ -12,6 +12,7 @@ import sys
 import time
 
 from cluster.errors import SkerryError
+from cluster.runtime.compat import patch_asyncio_timeout
 from skerry.client import Client
 
 PAUSE_S = 0.1
@@ -46,4 +47,5 @@ def main(redis: list[str]) -> None:
 
 
 if __name__ == "__main__":
+    patch_asyncio_timeout()
     main(sys.argv[1:])
