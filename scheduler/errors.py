@@ -62,7 +62,7 @@ class Upgrading(SkerryError):
 
     @classmethod
     def now(cls) -> Upgrading:
-        """Return the error for a write."""
+        """Return the error for a write that arrives during an upgrade."""
         return cls("the cluster is converting its state to a new version of Skerry", hint="retry shortly")
 
 

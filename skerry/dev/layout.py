@@ -259,7 +259,7 @@ def load_or_make_layout(
         layout,
         agent_cpu_millicores=cpu_millicores or layout.agent_cpu_millicores,
         agent_memory_bytes=memory_bytes or layout.agent_memory_bytes,
-        format=STORAGE_FORMAT,  # an older directory needs nothing else: each start writes its configuration anew
+        format=STORAGE_FORMAT,  # an older directory needs nothing else: each start rewrites its configuration
     )
 
 
